@@ -231,6 +231,7 @@ mod tests {
 
     /// Packages a small, dynamically linked program in place of the binaries, which take long to build.
     #[test]
+    #[ignore = "needs dpkg, zip and umoci; run `cargo xtask test --system`"]
     fn release_files_are_complete_and_accepted_by_their_tools() {
         let dir = tempfile::tempdir().unwrap();
         let binaries = dir.path().join("bin");

@@ -4,7 +4,6 @@
 
 mod audit;
 mod changed;
-mod ci;
 mod clients;
 mod cluster_api;
 mod code_size;
@@ -23,6 +22,7 @@ mod layers;
 mod licenses;
 mod lint;
 mod lint_wrapper;
+mod machine;
 mod nextest;
 mod openstack;
 mod packages;
@@ -30,6 +30,7 @@ mod python;
 mod stages;
 mod terraform;
 mod test_run;
+mod tiers;
 mod up;
 
 use std::path::PathBuf;
@@ -54,16 +55,20 @@ enum XtaskCommand {
         /// Optimize everything. The build takes more than twice as long
         #[arg(long)]
         release: bool,
+        /// Build as the current user, but install packages and start the fleet with sudo, so that containers can run
+        #[arg(long)]
+        sudo: bool,
         /// Arguments of `roadstead up`, which checks them after the build. `cargo xtask up -- --help` lists them
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         arguments: Vec<String>,
     },
-    /// Install missing tools, and build and run the tests
+    /// Install the packages of local nodes, and say whether containers can run. `up --sudo` runs this as root
+    #[command(hide = true)]
+    PrepareNodes,
+    /// Build and run the tests that need no privilege and no other server. Flags add the others
     Test(test_run::TestOptions),
     /// Run the static checks: dependency rules, licenses, formatting, clippy and rustdoc
     Lint,
-    /// Run the tests, and the static checks beside them at idle priority
-    Ci,
     /// Run upstream's conformance and end-to-end tests, and compare our API server with upstream's
     // The script defines the arguments, so it also prints the help.
     #[command(disable_help_flag = true)]
@@ -141,14 +146,20 @@ fn main() -> ExitCode {
 
 fn execute(task: XtaskCommand) -> Result<()> {
     match task {
-        XtaskCommand::Up { release, mut arguments } => {
+        XtaskCommand::Up { release, sudo, mut arguments } => {
             // clap treats everything after the first argument of `roadstead up` as such an argument.
-            let late_flags = arguments.extract_if(.., |argument| argument == "--release").count();
-            up::start(release || late_flags > 0, &arguments)
+            let mut take_flag =
+                |flag: &str| arguments.extract_if(.., |argument| argument == flag).count() > 0;
+            let release = take_flag("--release") || release;
+            let sudo = take_flag("--sudo") || sudo;
+            up::start(&up::UpOptions { release, sudo, arguments })
         }
-        XtaskCommand::Test(options) => test_run::run_tests(&options, &mut || ()),
+        XtaskCommand::PrepareNodes => {
+            up::prepare_nodes();
+            Ok(())
+        }
+        XtaskCommand::Test(options) => test_run::run_tests(&options),
         XtaskCommand::Lint => lint::check(),
-        XtaskCommand::Ci => ci::check(),
         XtaskCommand::Conformance { arguments } => {
             packages::install_for_nodes()?;
             let target = target_dir()?;
@@ -187,12 +198,16 @@ fn execute(task: XtaskCommand) -> Result<()> {
         XtaskCommand::Audit { arguments } => audit::check(&target_dir()?, &arguments),
         XtaskCommand::Packages => {
             nextest::install(&target_dir()?)?;
-            test_run::install_tools(&build_console()?)
+            packages::install_for_tests()?;
+            kubectl::install(&target_dir()?)?;
+            test_run::install_tools(tiers::TestTier::Long, &build_console()?)
         }
         XtaskCommand::Console => build_console().map(drop),
         XtaskCommand::Terraform { data } => terraform::publish(&root()?, &target_dir()?, &data),
         XtaskCommand::Bench { arguments } => {
-            packages::install_for_tests()?;
+            if let Err(error) = packages::install_for_tests() {
+                eprintln!("xtask: some benchmarks cannot run: {error:#}");
+            }
             let node = prepare_browser_tests();
             run(cargo().args(["build", "--release", "--package", "roadstead", "--package", "dev-bench"]))?;
 

@@ -1,30 +1,15 @@
 //! Packages from Debian and conda-forge that nodes and tests need, installed when missing.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::Command;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, ensure};
 
 use crate::command::{find_program, run};
 
 /// A file whose existence shows that a package is installed, and the name of the package.
 type RequiredPackage = (&'static str, &'static str);
-
-const NODE: &[RequiredPackage] = &[
-    ("/usr/bin/containerd", "containerd"),
-    ("/usr/sbin/runc", "runc"),
-    ("/usr/lib/cni/bridge", "containernetworking-plugins"),
-    ("/usr/sbin/nft", "nftables"),
-    // The demo image is built from this. The plain `busybox` package has the same file, but dynamically
-    // linked.
-    ("/usr/share/doc/busybox-static", "busybox-static"),
-    ("/sbin/ip", "iproute2"),
-    ("/usr/bin/nsenter", "util-linux"),
-    // Formats and expands cloud volumes.
-    ("/sbin/mkfs.ext4", "e2fsprogs"),
-    // The portmap plug-in, for hostPort.
-    ("/usr/sbin/iptables", "iptables"),
-];
 
 /// For packing the Terraform provider, and for signing it.
 const CLIENTS: &[RequiredPackage] =
@@ -86,14 +71,12 @@ pub fn install_seaweedfs(target: &Path) -> Result<()> {
     install_from_conda(&prefix, &[SEAWEEDFS])
 }
 
-/// Installs packages from conda-forge below `prefix`. Without micromamba, it only says so, because most tests can still
-/// run.
+/// Installs packages from conda-forge below `prefix`.
 pub fn install_from_conda(prefix: &Path, packages: &[&str]) -> Result<()> {
     let names = packages.join(" and ");
-    let Some(micromamba) = find_program("micromamba") else {
-        eprintln!("xtask: cannot install {names} from conda-forge; put micromamba on PATH");
-        return Ok(());
-    };
+    let micromamba = find_program("micromamba")
+        .with_context(|| format!("cannot install {names} from conda-forge; put micromamba on PATH"))?;
+
     // Remove any partial installation from an interrupted run.
     if prefix.exists() {
         std::fs::remove_dir_all(prefix).with_context(|| format!("failed to remove {}", prefix.display()))?;
@@ -106,15 +89,17 @@ pub fn install_from_conda(prefix: &Path, packages: &[&str]) -> Result<()> {
 }
 
 pub fn install_for_nodes() -> Result<()> {
-    install(NODE)
+    install_packages(node_probe::missing_programs().iter().map(|program| program.package).collect())
 }
 
 pub fn install_for_cluster_api() -> Result<()> {
-    install(&[NODE, &[("/usr/bin/curl", "curl")]].concat())
+    install_for_nodes()?;
+    install(&[("/usr/bin/curl", "curl")])
 }
 
 pub fn install_for_openstack() -> Result<()> {
-    install(&[NODE, &[KUBECTL, ("/usr/bin/mmdebstrap", "mmdebstrap"), ("/usr/bin/curl", "curl")]].concat())
+    install_for_nodes()?;
+    install(&[KUBECTL, ("/usr/bin/mmdebstrap", "mmdebstrap"), ("/usr/bin/curl", "curl")])
 }
 
 pub fn install_for_clients() -> Result<()> {
@@ -122,10 +107,10 @@ pub fn install_for_clients() -> Result<()> {
 }
 
 pub fn install_for_tests() -> Result<()> {
+    install_for_nodes()?;
     // One test pod uses the machine's curl to query its own identity. The console tests run in Chromium.
     install(
         &[
-            NODE,
             CLIENTS,
             &[
                 KUBECTL,
@@ -177,19 +162,23 @@ pub fn install_for_python() -> Result<()> {
 }
 
 fn install(required: &[RequiredPackage]) -> Result<()> {
-    let missing: Vec<&str> =
-        required.iter().filter(|(file, _)| !Path::new(file).exists()).map(|(_, package)| *package).collect();
+    let missing = required.iter().filter(|(file, _)| !Path::new(file).exists());
+    install_packages(missing.map(|(_, package)| *package).collect())
+}
+
+/// Installs packages with apt. If that is not possible, the error names them.
+fn install_packages(missing: BTreeSet<&str>) -> Result<()> {
     if missing.is_empty() {
         return Ok(());
     }
-    if !is_root() {
-        // Everything except nodes works without these packages, and `up` reports that itself.
-        eprintln!("xtask: not root, so not installing {}; local nodes will not start", missing.join(" "));
-        return Ok(());
-    }
-    if !Path::new("/usr/bin/apt-get").exists() {
-        bail!("apt-get is not available; install these packages manually: {}", missing.join(" "));
-    }
+
+    let names = Vec::from_iter(missing.iter().copied()).join(" ");
+    ensure!(
+        find_program("apt-get").is_some(),
+        "this machine has no apt-get; install its equivalents of these Debian packages: {names}"
+    );
+    ensure!(is_root(), "some packages are missing; run `sudo apt-get install {names}`");
+
     run(Command::new("apt-get").args(["update", "-q"]))?;
     run(Command::new("apt-get")
         .args(["install", "-q", "--yes", "--no-install-recommends"])

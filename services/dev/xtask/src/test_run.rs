@@ -1,30 +1,35 @@
 //! `cargo xtask test`: installs the tools, builds the workspace and runs the tests. Start at [`run_tests`].
 //!
-//! Not here: the static checks (`lint`).
+//! Not here: the choice of tests (`tiers`), and the static checks (`lint`).
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Context, Result, anyhow};
+use anyhow::{Context, Result, anyhow, ensure};
 use cargo_metadata::{Artifact, Message};
 
 use crate::changed::ChangedPackages;
 use crate::command::{cargo, cargo_build, run, run_cargo_with_messages};
 use crate::stages::{FailedStages, timed};
+use crate::tiers::{IgnoredTest, TestSelection, TestTier, UnmetNeed};
 use crate::{
-    code_size, console, dist, fabric8, kubectl, nextest, packages, python, root, target_dir, terraform,
-    workspace,
+    code_size, console, dist, fabric8, kubectl, machine, nextest, packages, python, root, target_dir,
+    terraform, workspace,
 };
 
-#[derive(Debug, Default, clap::Args)]
+#[derive(Debug, clap::Args)]
 pub struct TestOptions {
     /// Run only the tests of crates that differ from a commit, and of the crates that depend on them. The end-to-end
     /// tests run only if their own files or the workspace's settings differ
     #[arg(long, value_name = "COMMIT", num_args = 0..=1, default_missing_value = "HEAD")]
     changed: Option<String>,
-    /// Skip the end-to-end tests and the installation of their tools
-    #[arg(long, conflicts_with_all = ["changed", "long", "dist", "vm", "openstack"])]
-    fast: bool,
+    /// Run only one test each for containerd, PostgreSQL, S3, Terraform and Chromium, as CI does. Needs root
+    #[arg(long, exclusive = true)]
+    system_sample: bool,
+    /// Also run the tests with containers, three zones, other servers and other clients. Needs root, Debian and
+    /// micromamba. Each of the flags below implies this one
+    #[arg(long)]
+    system: bool,
     /// Also run the long random searches, and the slow variants of other tests
     #[arg(long)]
     long: bool,
@@ -39,100 +44,148 @@ pub struct TestOptions {
     openstack: bool,
 }
 
-/// The end-to-end tests run the binaries. Examples are checked by clippy and not linked.
-const TARGETS: [&str; 3] = ["--workspace", "--bins", "--tests"];
-
-/// The tests that need none of the tools of [`install_tools`].
-const FAST_TESTS: &str = "not (package(end-to-end) or (package(cloud-aws) and kind(test)) or (package(xtask) and test(dist::)) \
-     or (package(store-backup) and test(/s3|bucket/)) or (package(fleet-cell) and kind(test) and test(backup::)))";
-
-/// The tests that run only with `--long`.
-const LONG_TESTS: &str =
-    "test(/schemathesis_finds_nothing|^faults::soak::|sample_of_fields_has_linear_cost|_long$/)";
+impl TestOptions {
+    fn tier(&self) -> TestTier {
+        if self.long {
+            TestTier::Long
+        } else if self.system || self.dist || self.vm || self.openstack {
+            TestTier::System
+        } else if self.system_sample {
+            TestTier::SystemSample
+        } else {
+            TestTier::Default
+        }
+    }
+}
 
 /// Runs the tests that `options` select. Once everything is built, the failure of a stage does not stop the others.
-///
-/// `before_nextest` is called when the earlier stages have finished, unless the build has failed.
-pub fn run_tests(options: &TestOptions, before_nextest: &mut dyn FnMut()) -> Result<()> {
-    let Some(filterset) = select_tests(options)? else {
+pub fn run_tests(options: &TestOptions) -> Result<()> {
+    let Some(changed_filterset) = select_changed(options.changed.as_deref())? else {
         eprintln!("xtask: no crate has changed; to compare with an earlier commit, use --changed COMMIT");
         return Ok(());
     };
+
+    let tier = options.tier();
+    let unmet = timed("prerequisites", || machine::prepare_for_tests(tier))?;
+    for UnmetNeed { need, cause } in &unmet {
+        eprintln!("xtask: every test that {need} is left out, because {cause}");
+    }
+
     let root = root()?;
     let target = target_dir()?;
-    nextest::install(&target)?;
+    kubectl::install(&target)?;
     let node = timed("console", || console::build(&root, &target))?;
+    timed("nextest", || nextest::install(&target))?;
 
     // Installing the tools mostly waits for the network, so it runs beside the compiler.
     let artifacts = std::thread::scope(|scope| {
-        let tools = (!options.fast).then(|| scope.spawn(|| timed("tools", || install_tools(&node))));
-        let artifacts = timed("build", build);
-        if let Some(tools) = tools {
-            tools.join().map_err(|_| anyhow!("the installation of the tools panicked"))??;
-        }
+        let tools = scope.spawn(|| timed("tools", || install_tools(tier, &node)));
+        let artifacts = timed("build", || build(tier));
+        tools.join().map_err(|_| anyhow!("the installation of the tools panicked"))??;
         artifacts
     })?;
-
-    let mut tests = cargo();
-    tests.args(["nextest", "run", "--no-fail-fast", "--filterset", &filterset]).args(TARGETS);
-    tests
-        .env("ROADSTEAD_BINARY", target.join("debug/roadstead"))
-        .env("ROADSTEAD_TERRAFORM", terraform::find(&target)?)
-        .env("ROADSTEAD_TERRAFORM_PROVIDER", target.join("debug/terraform-provider-roadstead"))
-        // A backtrace of each returned error would bury its message. Panics still follow `RUST_BACKTRACE`.
-        .env("RUST_LIB_BACKTRACE", "0")
-        // kubectl, Helm and Terraform run for a moment each, and spend a tenth of it on collecting garbage.
-        .env("GOGC", "400")
-        // The browser tests and the JavaScript client run on this Node.
-        .env("PATH", node.path());
+    let selection =
+        TestSelection::new(tier, &ignored_tests(&artifacts)?, &unmet, count_unbuilt_tests(tier)?)?;
 
     let mut stages = FailedStages::default();
-    stages.run("code size", || code_size::check(&artifacts));
-    stages.run("console tests", || console::test(&root, &node));
-    if options.changed.is_none() {
-        stages.run("doc tests", run_doc_tests);
+    if tier != TestTier::SystemSample {
+        stages.run("code size", || code_size::check(&artifacts));
+        stages.run("console tests", || console::test(&root, &node));
+        if options.changed.is_none() {
+            stages.run("doc tests", || run_doc_tests(tier));
+        }
     }
-    before_nextest();
-    stages.run("tests", || run(&mut tests));
+    let filterset = format!("({changed_filterset}) and ({})", selection.filterset);
+    stages.run("tests", || run_nextest(tier, &filterset, &node));
     if options.openstack {
         stages.run("OpenStack test", crate::openstack::test);
     }
     if options.dist || options.vm {
         stages.run("release files", || test_release_files(options.dist, options.vm));
     }
+
+    // The counts would be wrong with these flags, which remove or add tests.
+    if !(options.changed.is_some() || options.openstack || options.dist || options.vm) {
+        eprintln!("xtask: {}", selection.summary);
+    }
     stages.into_result()
 }
 
-/// Returns nextest's filterset, or `None` if no test is selected. It prints which tests are left out.
-fn select_tests(options: &TestOptions) -> Result<Option<String>> {
-    let mut conditions = vec!["all()".to_owned()];
-    if let Some(base) = &options.changed {
-        let changed = ChangedPackages::since(base)?;
-        if changed == ChangedPackages::Only(Default::default()) {
-            return Ok(None);
-        }
-        eprintln!("xtask: the changes since {base} select {}", changed.filterset());
-        conditions.push(format!("({})", changed.filterset()));
-        if !changed.has_end_to_end_tests() {
-            eprintln!("xtask: the end-to-end tests and doc tests are left out; run them without --changed");
-            conditions.push("not package(end-to-end)".to_owned());
-        }
+/// Returns nextest's filterset for the changes since the commit `base`, or `None` if no crate has changed.
+fn select_changed(base: Option<&str>) -> Result<Option<String>> {
+    let Some(base) = base else { return Ok(Some(ChangedPackages::All.filterset())) };
+    let changed = ChangedPackages::since(base)?;
+    if changed == ChangedPackages::Only(Default::default()) {
+        return Ok(None);
     }
 
-    if options.fast {
-        conditions.push(format!("({FAST_TESTS})"));
+    let filterset = changed.filterset();
+    eprintln!("xtask: the changes since {base} select {filterset}");
+    if changed.has_end_to_end_tests() {
+        return Ok(Some(filterset));
     }
-    if !options.long {
-        eprintln!("xtask: the long random searches and slow variants are left out; add --long to run them");
-        conditions.push(format!("not {LONG_TESTS}"));
+    eprintln!("xtask: the end-to-end tests and doc tests are left out; run them without --changed");
+    Ok(Some(format!("({filterset}) and not package(end-to-end)")))
+}
+
+/// Returns Cargo's arguments for the targets of a tier. The end-to-end tests run the binaries. Examples are checked by
+/// clippy and not linked.
+fn targets(tier: TestTier) -> Vec<&'static str> {
+    let exclusions = tier.excluded_packages().iter().flat_map(|package| ["--exclude", package]);
+    ["--workspace", "--bins", "--tests"].into_iter().chain(exclusions).collect()
+}
+
+fn run_nextest(tier: TestTier, filterset: &str, node: &console::Node) -> Result<()> {
+    let target = target_dir()?;
+    let mut tests = cargo();
+    tests
+        .args(["nextest", "run", "--no-fail-fast", "--run-ignored", "all", "--filterset", filterset])
+        .args(targets(tier))
+        .env("ROADSTEAD_BINARY", target.join("debug/roadstead"))
+        // A backtrace of each returned error would bury its message. Panics still follow `RUST_BACKTRACE`.
+        .env("RUST_LIB_BACKTRACE", "0")
+        // kubectl, Helm and Terraform run for a moment each, and spend a tenth of it on collecting garbage.
+        .env("GOGC", "400")
+        // The browser tests and the JavaScript client run on this Node.
+        .env("PATH", node.path());
+    if tier > TestTier::Default {
+        tests
+            .env("ROADSTEAD_TERRAFORM", terraform::find(&target)?)
+            .env("ROADSTEAD_TERRAFORM_PROVIDER", target.join("debug/terraform-provider-roadstead"));
     }
-    Ok(Some(conditions.join(" and ")))
+
+    // The filterset names hundreds of tests, so the command line is not printed.
+    let status = tests.status().context("failed to start cargo")?;
+    ensure!(status.success(), "`cargo nextest run` exited with {status}");
+    Ok(())
+}
+
+fn ignored_tests(artifacts: &[Artifact]) -> Result<Vec<IgnoredTest>> {
+    let workspace = workspace()?;
+    let mut ignored = Vec::new();
+    for artifact in artifacts.iter().filter(|artifact| artifact.profile.test) {
+        let Some(program) = &artifact.executable else { continue };
+        ignored.extend(IgnoredTest::list(&workspace[&artifact.package_id].name, program.as_std_path())?);
+    }
+    Ok(ignored)
+}
+
+/// Counts the tests in the sources of the packages that a tier does not build.
+fn count_unbuilt_tests(tier: TestTier) -> Result<usize> {
+    let mut count = 0;
+    for package in workspace()?.workspace_packages() {
+        if tier.excluded_packages().contains(&package.name.as_str()) {
+            let directory = package.manifest_path.with_file_name("");
+            count += count_in_sources(directory.as_std_path(), &["#[test]", "#[tokio::test"])?;
+        }
+    }
+    Ok(count)
 }
 
 /// Builds the binaries and tests, and returns everything that Cargo built or found up to date.
-fn build() -> Result<Vec<Artifact>> {
+fn build(tier: TestTier) -> Result<Vec<Artifact>> {
     let mut command = cargo_build();
-    command.arg("--message-format=json-render-diagnostics").args(TARGETS);
+    command.arg("--message-format=json-render-diagnostics").args(targets(tier));
 
     let mut artifacts = Vec::new();
     run_cargo_with_messages(&mut command, &mut |message| {
@@ -145,47 +198,54 @@ fn build() -> Result<Vec<Artifact>> {
 
 /// Runs the examples in the documentation. Starting rustdoc takes seconds for each crate, so it is started only for
 /// those whose sources have a code block.
-fn run_doc_tests() -> Result<()> {
+fn run_doc_tests(tier: TestTier) -> Result<()> {
     let mut tests = cargo();
     tests.args(["test", "--doc", "--quiet", "--no-fail-fast"]);
     for package in workspace()?.workspace_packages() {
         let library = package.targets.iter().find(|target| target.is_lib() && target.doctest);
         let Some(sources) = library.and_then(|library| library.src_path.parent()) else { continue };
-        if has_code_block(sources.as_std_path())? {
+        let is_built = !tier.excluded_packages().contains(&package.name.as_str());
+        if is_built && count_in_sources(sources.as_std_path(), &["```"])? > 0 {
             tests.args(["--package", &package.name]);
         }
     }
     run(&mut tests)
 }
 
-fn has_code_block(path: &Path) -> Result<bool> {
+/// Counts the occurrences of `patterns` in the Rust files below `path`.
+fn count_in_sources(path: &Path, patterns: &[&str]) -> Result<usize> {
     if path.is_dir() {
-        for entry in path.read_dir()? {
-            if has_code_block(&entry?.path())? {
-                return Ok(true);
-            }
-        }
+        return path.read_dir()?.map(|entry| count_in_sources(&entry?.path(), patterns)).sum();
     }
-    let is_rust = path.extension().is_some_and(|extension| extension == "rs");
-    Ok(is_rust && std::fs::read_to_string(path)?.contains("```"))
+    if path.extension().is_none_or(|extension| extension != "rs") {
+        return Ok(0);
+    }
+    let source = std::fs::read_to_string(path)?;
+    Ok(patterns.iter().map(|pattern| source.matches(pattern).count()).sum())
 }
 
-/// Installs the programs that the tests drive.
-pub fn install_tools(node: &console::Node) -> Result<()> {
+/// Installs the programs that the tests of a tier drive, apart from kubectl and the installed Debian packages.
+pub fn install_tools(tier: TestTier, node: &console::Node) -> Result<()> {
     let target = target_dir()?;
-    packages::install_for_tests()?;
-    packages::extract_prometheus(&target)?;
-    packages::install_seaweedfs(&target)?;
-    python::moto(&target)?;
-    python::aiosmtpd(&target)?;
-    python::schemathesis(&target)?;
-    python::kubernetes(&target)?;
-    python::operators(&target)?;
-    fabric8::install(&target)?;
-    terraform::find(&target)?;
-    terraform::install_from_conda(&target)?;
-    kubectl::install(&target)?;
-    console::install_tests(&root()?, node)
+    if tier >= TestTier::SystemSample {
+        python::moto(&target)?;
+        terraform::find(&target)?;
+        console::install_tests(&root()?, node)?;
+    }
+    if tier >= TestTier::System {
+        packages::extract_prometheus(&target)?;
+        packages::install_seaweedfs(&target)?;
+        python::aiosmtpd(&target)?;
+        python::kubernetes(&target)?;
+        python::operators(&target)?;
+        fabric8::install(&target)?;
+        terraform::install_from_conda(&target)?;
+    }
+    if tier >= TestTier::Long {
+        python::schemathesis(&target)?;
+        kubectl::install_oldest(&target)?;
+    }
+    Ok(())
 }
 
 /// Builds the release files, and runs the whole-fleet test with the packaged binary, the VM test, or both.
@@ -210,7 +270,7 @@ fn test_packaged_binary() -> Result<()> {
     run(Command::new("dpkg-deb").arg("--extract").arg(&package).arg(&unpacked))?;
 
     let mut tests = cargo();
-    tests.args(["nextest", "run", "--run-ignored", "all"]).args(TARGETS);
+    tests.args(["nextest", "run", "--run-ignored", "all"]).args(targets(TestTier::System));
     tests.args(["--filterset", "package(end-to-end) and test(/^production::packaged_fleet_/)"]);
     run(tests.env("ROADSTEAD_EXACT_LIMITS", "1").env("ROADSTEAD_BINARY", unpacked.join("usr/bin/roadstead")))
 }
