@@ -1,6 +1,6 @@
 // Runs the steps for one area of the console, signed in as the operator, on a fleet with the cluster `demo`.
 //
-// Environment, besides that of steps.mjs: CONSOLE_KUBECONFIG and CONSOLE_NODES.
+// Environment, besides that of steps.mjs: CONSOLE_KUBECONFIG.
 
 import assert from "node:assert/strict";
 import { writeFileSync } from "node:fs";
@@ -50,7 +50,6 @@ export async function runArea(plan) {
     };
     const steps = plan({
       browser, watched, page, expectResponse, url, directory, kubectl, kubectlWith,
-      hasNode: Number(env("CONSOLE_NODES")) > 0,
       /** Opens a path below the cluster `demo`. */
       open: (path) => page.goto(`${url}/o/demo/clusters/demo${path}`),
       /** Applies objects to `demo` with kubectl. */

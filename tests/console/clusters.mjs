@@ -6,7 +6,7 @@ import assert from "node:assert/strict";
 import { HOSTILE, runArea } from "./area.mjs";
 import { button, card, choose, field, link, overviewLoaded, row, submitReviewed, textBlock, toggle } from "./steps.mjs";
 
-await runArea(({ page, url, hasNode, apply, open, sidebar, inNarrowWindow, checkPage }) => {
+await runArea(({ page, url, apply, open, sidebar, inNarrowWindow, checkPage }) => {
   const chart = (title) => page.getByRole("figure", { name: title, exact: true }).locator("canvas");
   const pod = (name, spec) => ({
     apiVersion: "v1",
@@ -66,10 +66,8 @@ await runArea(({ page, url, hasNode, apply, open, sidebar, inNarrowWindow, check
       await open("");
       await card(page, "Get started").waitFor();
       apply(pod("web"), pod("stuck", { nodeSelector: { disk: "none" } }));
-      if (hasNode) {
-        await card(page, "Get started").waitFor({ state: "detached" });
-        for (const title of ["Pod CPU (cores)", "Pod memory"]) await chart(title).waitFor();
-      }
+      await card(page, "Get started").waitFor({ state: "detached" });
+      for (const title of ["Pod CPU (cores)", "Pod memory"]) await chart(title).waitFor();
       const finding = link(card(page, "Needs attention"), "Pod default/stuck");
       await finding.waitFor();
       await checkPage("overview");

@@ -4,7 +4,7 @@
 // Not here: replicated clusters and cloud machines (machines.mjs), and a visit to every page (rights.mjs).
 //
 // Environment, set by `tests/tests/console.rs`: CONSOLE_URL, CONSOLE_EMAIL, CONSOLE_PASSWORD, CONSOLE_KUBECONFIG (for
-// the cluster `demo`), CONSOLE_PICTURES (screenshot directory), CONSOLE_NODES (number of worker nodes in `demo`).
+// the cluster `demo`), CONSOLE_PICTURES (screenshot directory).
 
 import assert from "node:assert/strict";
 import { readFileSync, writeFileSync } from "node:fs";
@@ -17,7 +17,6 @@ import {
 
 const { url, email, password, screenshotDir } = settings();
 const demoKubeconfig = env("CONSOLE_KUBECONFIG");
-const hasNode = Number(process.env.CONSOLE_NODES ?? "0") > 0;
 
 /** Returns the named steps in order. Each step builds on the fleet and page state left by earlier steps. */
 function journey({ browser, watched, directory, kubectl }) {
@@ -179,8 +178,7 @@ function journey({ browser, watched, directory, kubectl }) {
     }],
     ["nodes are shown", async () => {
       await page.goto(`${url}/o/demo/clusters/demo/resources/nodes`);
-      if (hasNode) await row(page, "Nodes", /(?<!Not)Ready/).first().waitFor();
-      else await page.getByText("No nodes yet").waitFor();
+      await row(page, "Nodes", /(?<!Not)Ready/).first().waitFor();
     }],
     ["a node pool is created, and gets a taint", async () => {
       await link(page, "Pools").click();
@@ -219,16 +217,11 @@ function journey({ browser, watched, directory, kubectl }) {
       await page.getByText("No workloads yet").waitFor();
       kubectl(demoKubeconfig, "create", "deployment", "web", "--image=roadstead.local/demo:1", "--replicas=3");
       const web = row(page, "Workloads", "web");
-      if (hasNode) {
-        await web.getByText("3/3").waitFor();
-        await web.getByText("Ready", { exact: true }).waitFor();
-      } else {
-        // The row shows the state of the pods that cannot be scheduled.
-        await web.getByText("Pending", { exact: true }).waitFor();
-      }
+      await web.getByText("3/3").waitFor();
+      await web.getByText("Ready", { exact: true }).waitFor();
       await checkPage("workloads");
       kubectl(demoKubeconfig, "scale", "deployment", "web", "--replicas=1");
-      await web.getByText(hasNode ? "1/1" : "0/1").waitFor();
+      await web.getByText("1/1").waitFor();
     }],
     ["the selected namespace is kept in the URL", async () => {
       await choose(page, "Namespace", "kube-system");

@@ -1,7 +1,7 @@
 // Tests the console against a three-cell fleet: a three-replica cluster with its kubeconfig and join command, a
 // node pool with a real machine, and the operator's pages. Start at `machines`.
 //
-// Environment: the same as journey.mjs, plus CONSOLE_MACHINES (1 if the cloud provider can create machines).
+// Environment: the same as journey.mjs.
 
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
@@ -10,7 +10,6 @@ import { screenshotter, accessibilityViolations } from "./browser.mjs";
 import { button, card, choose, clusterOpened, dismissToasts, field, goTo, link, overviewLoaded, row, runSteps, settings, submitDialog, textBlock } from "./steps.mjs";
 
 const { url, email, password, screenshotDir } = settings();
-const hasMachines = process.env.CONSOLE_MACHINES === "1";
 
 /** Time for a machine to boot and become Ready, or to be drained and deleted, on a busy two-core host. */
 const MACHINE_TIMEOUT_MS = 180_000;
@@ -65,7 +64,6 @@ function machines({ watched, directory, kubectl }) {
       await checkPage("triple", { fullPage: true });
     }],
     ["a pool's machine joins and is shown", async () => {
-      if (!hasMachines) return;
       await goTo(page, "Nodes");
       await page.getByText("No node pools").waitFor();
       await button(page, "Create node pool").click();
@@ -81,7 +79,6 @@ function machines({ watched, directory, kubectl }) {
       await checkPage("pool", { fullPage: true });
     }],
     ["a setting that replaces the machine says so, and is not saved without confirmation", async () => {
-      if (!hasMachines) return;
       await button(page, "Edit Node settings").click();
       assert.equal(await field(page, "Maximum pods per node").inputValue(), "110");
       await field(page, "Maximum pods per node").fill("50");
@@ -92,7 +89,6 @@ function machines({ watched, directory, kubectl }) {
       await card(page, "Node settings").getByText("110", { exact: true }).waitFor();
     }],
     ["the machine's boot log is shown", async () => {
-      if (!hasMachines) return;
       const name = await row(page, "Machines", "joined").getByRole("link").textContent();
       await button(page, `Actions for ${name}`).click();
       await page.getByRole("menuitem", { name: "Show boot log" }).click();
@@ -101,7 +97,6 @@ function machines({ watched, directory, kubectl }) {
       await submitDialog(page, "Close");
     }],
     ["the machine's actions say what they do, and it is removed", async () => {
-      if (!hasMachines) return;
       const name = await row(page, "Machines", "joined").getByRole("link").textContent();
       for (const [action, effect, answer] of [["Reboot", /rebooted/, "Cancel"], ["Replace", /replaced/, "Cancel"], ["Remove", /deleted/, "Remove"]]) {
         await button(page, `Actions for ${name}`).click();
@@ -115,7 +110,6 @@ function machines({ watched, directory, kubectl }) {
       await page.getByText("No nodes yet").waitFor({ timeout: MACHINE_TIMEOUT_MS });
     }],
     ["the pool is scaled and deleted", async () => {
-      if (!hasMachines) return;
       await link(page, "Pools").click();
       await row(page, "Node pools", "workers").getByText("0 of 0 ready").waitFor();
       await button(page, "Scale workers").click();

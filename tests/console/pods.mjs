@@ -17,7 +17,7 @@ const deployment = (name, replicas, spec) => ({
   spec: { replicas, selector: { matchLabels: { app: name } }, template: { metadata: { labels: { app: name } }, spec } },
 });
 
-await runArea(({ page, apply, kubectl, open, hasNode, expectResponse, inNarrowWindow, checkPage }) => {
+await runArea(({ page, apply, kubectl, open, expectResponse, inNarrowWindow, checkPage }) => {
   const editor = page.locator(".cm-content");
   const review = page.getByRole("region", { name: "Review" });
   const log = page.getByRole("log");
@@ -41,7 +41,6 @@ await runArea(({ page, apply, kubectl, open, hasNode, expectResponse, inNarrowWi
     await page.locator(".xterm-helper-textarea").focus();
     await page.keyboard.type(`${command}\n`);
   };
-  const needsNode = (step) => () => hasNode && step();
   // The first is a conflict in a dry run. The others are writes that raced with a status update, and are retried.
   for (const end of ["dryRun=All", "force=true", "fieldValidation=Strict"]) expectResponse(409, end);
 
@@ -49,10 +48,10 @@ await runArea(({ page, apply, kubectl, open, hasNode, expectResponse, inNarrowWi
     ["a Pending pod is explained", async () => {
       apply(pod("picky", { ...podSpec("true"), nodeSelector: { disk: "gold" } }));
       await open("/resources/pods/default/picky");
-      await page.getByText(hasNode ? "No node has the labels that this pod asks for" : "The cluster has no nodes to run this pod").waitFor();
+      await page.getByText("No node has the labels that this pod asks for").waitFor();
       await checkPage("pending");
     }],
-    ["a user finds out why a pod crashes, and fixes it", needsNode(async () => {
+    ["a user finds out why a pod crashes, and fixes it", async () => {
       apply(deployment("shop", 1, podSpec(`[ "$MODE" = fixed ] || { echo "MODE must be fixed $NOTE"; exit 3; }; exec serve`, { MODE: "broken", NOTE: HOSTILE })));
       await open("/resources/deployments.apps/default/shop");
       await page.getByText("Container app keeps crashing with exit code 3").waitFor();
@@ -73,7 +72,7 @@ await runArea(({ page, apply, kubectl, open, hasNode, expectResponse, inNarrowWi
       await checkPage("conflict");
       await submit("Force apply");
       kubectl("rollout", "status", "deployment/shop");
-    })],
+    }],
     ["the editor completes and validates, and creates several objects", async () => {
       await open("/create?resource=configmaps");
       await editor.getByText("ConfigMap").waitFor();
@@ -122,7 +121,7 @@ await runArea(({ page, apply, kubectl, open, hasNode, expectResponse, inNarrowWi
       await editor.getByText(btoa("tiger")).waitFor();
       await button(page, "Review changes").waitFor();
     }],
-    ["a workload's logs are merged, and new pods join", needsNode(async () => {
+    ["a workload's logs are merged, and new pods join", async () => {
       apply(deployment("greeter", 1, podSpec(String.raw`printf '\033[31mhello\033[0m from %s\n' "$HOSTNAME"; exec serve`)));
       await open("/resources/deployments.apps/default/greeter?view=logs");
       await log.getByText(/^hello from greeter-/).waitFor();
@@ -137,8 +136,8 @@ await runArea(({ page, apply, kubectl, open, hasNode, expectResponse, inNarrowWi
       await choose(page, "Container", "app");
       await page.waitForURL(/container=app/);
       await log.getByText(/^hello from greeter-/).nth(1).waitFor();
-    })],
-    ["a log of 1,000 lines a second can be searched and paused", needsNode(async () => {
+    }],
+    ["a log of 1,000 lines a second can be searched and paused", async () => {
       apply(pod("flood", podSpec("while true; do seq 99; echo needle; sleep 0.1; done")));
       await open("/resources/pods/default/flood?view=logs");
       await page.waitForFunction(() => Number(document.querySelector(".count")?.textContent.replace(/\D/g, "")) > 3000);
@@ -157,9 +156,9 @@ await runArea(({ page, apply, kubectl, open, hasNode, expectResponse, inNarrowWi
       await link(page, "Details").click();
       await log.waitFor({ state: "detached" });
       kubectl("delete", "pod", "flood", "--wait=false");
-    })],
+    }],
     // The empty quotes keep the echo of a command from matching its output.
-    ["a shell runs commands, resizes and shows true color", needsNode(async () => {
+    ["a shell runs commands, resizes and shows true color", async () => {
       await open(`/resources/pods/default/${kubectl("get", "pods", "-l", "app=greeter", "-o", "jsonpath={.items[0].metadata.name}")}?view=shell`);
       await page.getByText("Connected", { exact: true }).waitFor();
       await run(String.raw`printf '\033[38;2;255;200;100mam''ber\033[0m\n'`);
@@ -181,6 +180,6 @@ await runArea(({ page, apply, kubectl, open, hasNode, expectResponse, inNarrowWi
       await field(page, "Command").fill("no-such-shell");
       await button(page, "Reconnect").click();
       await page.getByText("The image does not have this command.").waitFor();
-    })],
+    }],
   ];
 });

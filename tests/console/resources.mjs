@@ -9,7 +9,7 @@ const IMAGE = "roadstead.local/demo:1";
 const NEW_IMAGE = "roadstead.local/demo:2";
 const base64 = (data) => Buffer.from(data).toString("base64");
 
-await runArea(({ page, apply, kubectl, open, sidebar, hasNode, expectResponse, inNarrowWindow, checkPage }) => {
+await runArea(({ page, apply, kubectl, open, sidebar, expectResponse, inNarrowWindow, checkPage }) => {
   const heading = page.locator(".heading");
   const get = (object, path) => kubectl("get", object, "-o", `jsonpath={${path}}`);
   const waitFor = (object, path, value) => kubectl("wait", object, "--timeout=55s", `--for=jsonpath={${path}}=${value}`);
@@ -23,12 +23,11 @@ await runArea(({ page, apply, kubectl, open, sidebar, hasNode, expectResponse, i
       await field(page, "Image").fill(IMAGE);
       await field(page, "Port").fill("8080");
       await choose(page, "Expose", "In the cluster");
-      if (!hasNode) await link(page, "add a node").waitFor();
       await checkPage("deploy");
       await button(page, "Deploy").click();
       await row(page, "Services", "web.default.svc:8080").waitFor();
       await row(page, "Owner tree", "Pod").first().waitFor();
-      if (hasNode) await heading.getByText("Ready", { exact: true }).waitFor();
+      await heading.getByText("Ready", { exact: true }).waitFor();
       await checkPage("deployment");
     }],
     ["a name that a Service has taken creates nothing", async () => {

@@ -113,7 +113,7 @@ const assertLacks = ({ controls }, forbidden) => assert.deepEqual(forbidden.filt
 const ADMIN_CONTROLS = ["Edit", "Share", "Hibernate", "Delete cluster", "Create node pool", "Create namespace", "Quota", "Fork", "Rotate", "Install", "Repair access"];
 
 await runArea((area) => {
-  const { page, watched, apply, kubectl, hasNode } = area;
+  const { page, watched, apply, kubectl } = area;
   const operatorApi = apiOf(page.context());
   const people = {};
   const long = (step) => () => isLong && step();
@@ -125,7 +125,7 @@ await runArea((area) => {
       people.api = apiOf(people.admin.context);
       people.member = await join(area, people.api, "demo", "bob", "developer");
       await people.api("POST", `${REST_CLUSTER}/access-entries`, { name: "bob", principal: "bob@example.com", policy: "edit", namespaces: ["web"] });
-      if (hasNode) kubectl("-n", "web", "rollout", "status", "deployment/shop");
+      kubectl("-n", "web", "rollout", "status", "deployment/shop");
       people.pod = `${CLUSTER}/resources/pods/web/${kubectl("-n", "web", "get", "pods", "-o", "jsonpath={.items[0].metadata.name}")}`;
     }],
     ["the admin has twelve entries, and every page works", async () => {

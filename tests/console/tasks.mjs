@@ -186,10 +186,10 @@ await runArea((area) => {
       await row(page, "CronJobs", "report").getByText("Suspended").waitFor();
       await link(page, "Pods").click();
       const job = row(page, "Pods", "report-manual-");
-      await job.getByText(area.hasNode ? "Completed" : "Pending").waitFor();
+      await job.getByText("Completed").waitFor();
       const name = await job.getByRole("link").textContent();
-      if (area.hasNode) await choose(page, "Status", "Completed");
-      await checkbox(page, area.hasNode ? "Select all" : `Select ${name}`).click();
+      await choose(page, "Status", "Completed");
+      await checkbox(page, "Select all").click();
       await button(page, "Delete 1 Pod").click();
       await button(page.locator(".dialog"), "Delete").click();
       await dialogClosed(page);

@@ -11,6 +11,7 @@ use nix::unistd::Pid;
 use serde_json::Value;
 
 #[test]
+#[ignore = "needs PostgreSQL; run `cargo xtask test --system`"]
 fn a_developer_gets_one_namespace_through_the_exec_plugin() -> Result<()> {
     let mut postgres = TestPostgres::start()?;
     let database = Some(postgres.database()?);

@@ -6,6 +6,7 @@ use anyhow::{Context, Result, ensure};
 use dev_testkit::{FleetOptions, SmtpServer, TestFleet};
 
 #[test]
+#[ignore = "needs an SMTP server; run `cargo xtask test --system`"]
 fn a_company_signs_up_and_invites_by_email() -> Result<()> {
     let smtp = SmtpServer::start()?;
     let extra_args =

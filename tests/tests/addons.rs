@@ -20,6 +20,7 @@ fn manifest(path: &str) -> Value {
 }
 
 #[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn an_addon_is_installed_upgraded_and_removed() -> Result<()> {
     let server = WebhookServer::start("127.0.0.1:0".parse()?, &["127.0.0.1"], |path, _| manifest(path))?;
     let extra_args = vec!["--egress-allow".to_owned(), server.address.to_string()];
@@ -78,7 +79,7 @@ mv image "$1"
 "#;
 
 #[test]
-#[ignore = "needs root on x86-64, and traefik 3.7.1 on PATH, for example from conda-forge"]
+#[ignore = "needs root on x86-64, and traefik 3.7.1 on PATH; see CONTRIBUTING.md"]
 fn traefik_routes_a_request() -> Result<()> {
     let fleet = TestFleet::start(FleetOptions { nodes: 1, ..FleetOptions::default() })?;
     let kubectl = fleet.kubectl();

@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn webhooks_are_called_by_url() -> Result<()> {
     let (fleet, server) = start_fleet_and_webhook(0)?;
     let address = format!("127.0.0.1:{}", server.address.port());
@@ -19,18 +20,21 @@ fn webhooks_are_called_by_url() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn webhooks_cannot_reach_private_addresses() -> Result<()> {
     let (fleet, _server) = start_fleet_and_webhook(0)?;
     fleet.with_diagnostics(blocked_addresses(&fleet.kubectl()))
 }
 
 #[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn policies_validate_and_mutate() -> Result<()> {
     let fleet = TestFleet::start(FleetOptions::default())?;
     fleet.with_diagnostics(policies(&fleet.kubectl()))
 }
 
 #[test]
+#[ignore = "needs root; run `cargo xtask test --system`"]
 fn services_are_called_through_a_node() -> Result<()> {
     ensure!(is_root(), "this test creates network namespaces: run it as root");
     let (fleet, server) = start_fleet_and_webhook(1)?;

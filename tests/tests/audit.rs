@@ -19,6 +19,7 @@ const ORG: &str = "/api/v1/organizations/acme";
 const SHOP: &str = "/api/v1/organizations/acme/clusters/shop";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 async fn the_audit_log_shows_who_deleted_an_object() -> Result<()> {
     let fleet = TestFleet::start(FleetOptions { demo: true, ..FleetOptions::default() })?;
     let cli = |command: &str| fleet.roadstead(&command.split(' ').collect::<Vec<_>>());
@@ -48,6 +49,7 @@ async fn the_audit_log_shows_who_deleted_an_object() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; run `cargo xtask test --long`"]
 async fn an_attacker_cannot_choose_what_the_log_keeps_long() -> Result<()> {
     let fleet = TestFleet::start(FleetOptions { demo: false, ..FleetOptions::default() })?;
     let outcome = async {

@@ -58,6 +58,7 @@ pub(crate) fn refuses_a_pod_that_does_not_fit_next_to_an_admitted_daemon(fleet: 
 }
 
 #[test]
+#[ignore = "slow; run `cargo xtask test --long`"]
 fn one_machine_fits_an_admitted_daemon_despite_a_startup_taint_long() -> Result<()> {
     ensure!(is_root(), "this test creates network namespaces and starts containers: run it as root");
     let fleet = TestFleet::start(FleetOptions::default())?;

@@ -22,6 +22,7 @@ const BINDINGS: &str = "/apis/rbac.authorization.k8s.io/v1/clusterrolebindings";
 const WEBHOOKS: &str = "/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 async fn view_fork_and_restore_do_not_revive_revoked_access() -> Result<()> {
     let mut fleet = TestFleet::start(FleetOptions::default())?;
     let demo = TestCluster::open(&fleet, "demo")?;
@@ -288,6 +289,7 @@ async fn every_kind_of_undo_has_a_user(fleet: &TestFleet) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 async fn corrupt_backup_is_harmless_and_valid_backup_survives_cell_loss() -> Result<()> {
     let mut fleet = TestFleet::start(FleetOptions::default())?;
     let demo = TestCluster::open(&fleet, "demo")?;
@@ -390,6 +392,7 @@ fn verification_finds_a_lost_key(fleet: &TestFleet, backup: &std::path::Path) ->
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 async fn next_leader_finishes_an_interrupted_restore() -> Result<()> {
     // Enough data that the restore needs several store commands.
     const LARGE: usize = 24;

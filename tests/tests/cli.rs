@@ -115,23 +115,27 @@ impl<'a> CliUser<'a> {
 }
 
 #[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn members_and_tokens_sign_in_and_out() -> Result<()> {
     let fleet = start_fleet()?;
     fleet.with_diagnostics(signing_in(&fleet))
 }
 
 #[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn an_interrupted_password_prompt_restores_echo() -> Result<()> {
     let fleet = start_fleet()?;
     fleet.with_diagnostics(interrupted_prompt_restores_echo(&fleet))
 }
 
 #[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn a_cluster_is_created_changed_and_purged() -> Result<()> {
     with_developer(cluster_lifecycle)
 }
 
 #[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn a_deletion_is_confirmed_by_typing_the_name() -> Result<()> {
     let fleet = start_fleet()?;
     fleet.roadstead(&["fleet", "org", "create", "acme"])?;
@@ -139,21 +143,25 @@ fn a_deletion_is_confirmed_by_typing_the_name() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn a_kubeconfig_ends_with_its_owners_access() -> Result<()> {
     with_developer(kubeconfig_is_revoked_with_its_owner)
 }
 
 #[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn connect_sets_a_default_that_no_deletion_uses() -> Result<()> {
     with_developer(default_cluster)
 }
 
 #[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn pools_are_changed_and_operations_are_canceled() -> Result<()> {
     with_developer(pools_and_operations)
 }
 
 #[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn user_errors_have_a_message_and_an_exit_code() -> Result<()> {
     with_developer(user_errors_are_reported)
 }
@@ -632,10 +640,6 @@ fn pools_and_operations(fleet: &TestFleet) -> Result<()> {
     ann.run("cluster create pools")?.ok()?;
     // An empty pool needs no machines, so it becomes ready with any cloud provider.
     let created = ann.run("nodepool create empty --cluster pools --size 0 --label tier=none -o json")?;
-    if created.code != 0 {
-        // Without root there is no cloud provider, and the command fails immediately.
-        return created.fails(2, "provider");
-    }
     let created = created.json()?;
     ensure!(created["state"] == "ready" && created["labels"]["tier"] == "none", "{created}");
     ann.run("nodepool create empty --cluster pools --size 0")?.fails(5, "empty")?;

@@ -1,9 +1,6 @@
 //! Runs the programs in `tests/clients` against the real binary. They use kube-rs, kopf, lightkube, fabric8 and
 //! the official Python and JavaScript clients, unmodified from their registries.
 //!
-//! Requires the tools that `cargo xtask test` installs. As root, the cluster has a node, and the scripts also
-//! run commands in a pod.
-//!
 //! Not here: client-go, which other tests use through kubectl and Helm, and the details of the server's responses
 //! (`custom_resources`, `streams`).
 
@@ -13,9 +10,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use dev_testkit::{
-    FleetOptions, Kubectl, Scenarios, TestFleet, command_with_death_signal, is_root, output_of, tool,
-};
+use dev_testkit::{FleetOptions, Kubectl, Scenarios, TestFleet, command_with_death_signal, output_of, tool};
 use kube::config::Kubeconfig;
 use nix::sys::signal::Signal;
 
@@ -35,15 +30,16 @@ spec:
 "#;
 
 #[test]
+#[ignore = "needs root and the clients of other languages; run `cargo xtask test --system`"]
 fn official_clients_work_unmodified() -> Result<()> {
     let scripts = Path::new(env!("CARGO_MANIFEST_DIR")).join("clients");
     let packages = scripts.join("node/node_modules/@kubernetes/client-node");
     ensure!(packages.exists(), "{} is missing; run `cargo xtask packages`", packages.display());
     let python = tool("kubernetes", "python")?;
-    let fleet = TestFleet::start(FleetOptions { nodes: u8::from(is_root()), ..FleetOptions::default() })?;
+    let fleet = TestFleet::start(FleetOptions { nodes: 1, ..FleetOptions::default() })?;
     let pod = start_pod(&fleet)?;
     let run = |mut command: Command, script: &str| {
-        command.arg(scripts.join(script)).args(pod).env("KUBECONFIG", fleet.demo_kubeconfig());
+        command.arg(scripts.join(script)).arg(pod).env("KUBECONFIG", fleet.demo_kubeconfig());
         run_script(command)
     };
 
@@ -52,7 +48,7 @@ fn official_clients_work_unmodified() -> Result<()> {
     scenarios.run("javascript", || run(interpreter("node"), "node/journey.mjs"));
     scenarios.run("kube-rs", || {
         let kubeconfig = Kubeconfig::read_from(fleet.demo_kubeconfig())?;
-        tokio::runtime::Runtime::new()?.block_on(journey::run(kubeconfig, pod.and_then(OsStr::to_str)))
+        tokio::runtime::Runtime::new()?.block_on(journey::run(kubeconfig, pod))
     });
 
     // These clients ignore the kubeconfig's `tls-server-name`.
@@ -114,16 +110,12 @@ fn rs256_tokens_authenticate(fleet: &TestFleet) -> Result<()> {
     Ok(())
 }
 
-/// Starts a pod for exec and returns its name, or `None` without root.
-fn start_pod(fleet: &TestFleet) -> Result<Option<&'static OsStr>> {
-    if !is_root() {
-        eprintln!("SKIPPED: exec in a pod needs a node, which needs root");
-        return Ok(None);
-    }
+/// Starts a pod for exec and returns its name.
+fn start_pod(fleet: &TestFleet) -> Result<&'static str> {
     let kubectl = fleet.kubectl();
     kubectl.ok_with(&["apply", "-f", "-"], POD)?;
     kubectl.wait_for_output("logs box", "ready", Duration::from_secs(60))?;
-    Ok(Some(OsStr::new("box")))
+    Ok("box")
 }
 
 /// Runs a script that prints each step. Its last line must be `done`, so that an early exit fails the test.

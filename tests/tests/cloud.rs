@@ -21,6 +21,7 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 const LONG_TIMEOUT: Duration = Duration::from_secs(180);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root; run `cargo xtask test --system`"]
 async fn creates_and_deletes_machines_and_load_balancers() -> Result<()> {
     ensure!(is_root(), "this test creates network namespaces and starts containers: run it as root");
     let fleet = TestFleet::start(FleetOptions { nodes: 1, ..FleetOptions::default() })?;
@@ -456,6 +457,7 @@ fn http_get(address: &str) -> Result<String> {
 
 /// A pod on a local machine can become root on the host, so each organization needs the operator's consent.
 #[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn local_machines_are_refused_unless_the_operator_allows_them() -> Result<()> {
     let extra_args = vec!["--local-machines-for".to_owned(), "trusted".to_owned()];
     let mut fleet = TestFleet::start(FleetOptions { demo: false, extra_args, ..FleetOptions::default() })?;

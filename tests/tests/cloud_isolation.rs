@@ -37,6 +37,7 @@ fn deploy(kubectl: &Kubectl) -> Result<(String, String)> {
 }
 
 #[test]
+#[ignore = "needs root; run `cargo xtask test --system`"]
 fn a_pod_reaches_neither_another_cluster_nor_the_host() -> Result<()> {
     ensure!(is_root(), "this test creates network namespaces and starts containers: run it as root");
     let allowed_port = serve_on_host()?;

@@ -38,6 +38,7 @@ fn run_under_load(fleet: &TestFleet, kubeconfig: &Kubeconfig, line: &str) -> Res
 }
 
 #[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn a_cluster_is_rehearsed_upgraded_and_rolled_back() -> Result<()> {
     let fleet = TestFleet::start(FleetOptions::default())?;
     let run = |line: &str| fleet.roadstead(&line.split(' ').collect::<Vec<_>>());
@@ -89,6 +90,7 @@ const OBJECTS_OF_37: &str = "
 ";
 
 #[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn a_rollback_from_37_names_what_it_would_hide() -> Result<()> {
     let fleet = TestFleet::start(FleetOptions { cells: 3, ..FleetOptions::default() })?;
     let kubectl = fleet.kubectl();

@@ -8,51 +8,60 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use dev_testkit::{FleetOptions, Kubectl, TestFleet, command_with_death_signal, is_root, output_of};
+use dev_testkit::{FleetOptions, Kubectl, TestFleet, command_with_death_signal, output_of};
 use nix::sys::signal::Signal;
 
 #[test]
+#[ignore = "needs root and Chromium; run `cargo xtask test --system`"]
 fn console_supports_the_main_user_journey() -> Result<()> {
     run_on_demo("journey.mjs", true)
 }
 
 #[test]
+#[ignore = "needs Chromium; run `cargo xtask test --system`"]
 fn console_finds_pages_and_objects() -> Result<()> {
     run_on_demo("navigation.mjs", false)
 }
 
 #[test]
+#[ignore = "needs Chromium; run `cargo xtask test --system`"]
 fn console_shows_and_undoes_changes() -> Result<()> {
     run_on_demo("history.mjs", false)
 }
 
 #[test]
+#[ignore = "needs root and Chromium; run `cargo xtask test --system`"]
 fn console_debugs_pods_and_edits_yaml() -> Result<()> {
     run_on_demo("pods.mjs", true)
 }
 
 #[test]
+#[ignore = "needs root and Chromium; run `cargo xtask test --system`"]
 fn console_shows_and_changes_resources() -> Result<()> {
     run_on_demo("resources.mjs", true)
 }
 
 #[test]
+#[ignore = "needs root and Chromium; run `cargo xtask test --system`"]
 fn console_creates_and_watches_clusters() -> Result<()> {
     run_on_demo("clusters.mjs", true)
 }
 
 #[test]
+#[ignore = "needs root and Chromium; run `cargo xtask test --system`"]
 fn console_does_common_tasks_in_five_clicks() -> Result<()> {
     run_on_demo("tasks.mjs", true)
 }
 
 #[test]
+#[ignore = "needs root and Chromium; run `cargo xtask test --system`"]
 fn console_offers_only_what_a_user_may_do() -> Result<()> {
     run_on_demo("rights.mjs", true)
 }
 
 /// Adds a viewer, a billing member and the operator, and checks both widths in both themes.
 #[test]
+#[ignore = "slow; run `cargo xtask test --long`"]
 fn console_offers_only_what_a_user_may_do_long() -> Result<()> {
     run_on_demo_with("rights.mjs", true, &[("CONSOLE_LONG", "1")])
 }
@@ -61,19 +70,20 @@ fn run_on_demo(script: &str, wants_node: bool) -> Result<()> {
     run_on_demo_with(script, wants_node, &[])
 }
 
-/// Runs a script on a new fleet with the cluster `demo`. A node needs root.
+/// Runs a script on a new fleet with the cluster `demo`.
 fn run_on_demo_with(script: &str, wants_node: bool, environment: &[(&str, &str)]) -> Result<()> {
     let scripts = scripts()?;
-    let nodes = u8::from(wants_node && is_root());
+    let nodes = u8::from(wants_node);
     let fleet = TestFleet::start(FleetOptions { nodes, ..FleetOptions::default() })?;
     run_script(&scripts, script, &fleet, |command| {
-        command.env("CONSOLE_KUBECONFIG", fleet.demo_kubeconfig()).env("CONSOLE_NODES", nodes.to_string());
+        command.env("CONSOLE_KUBECONFIG", fleet.demo_kubeconfig());
         command.envs(environment.iter().copied());
     })
 }
 
 /// Tests the pages that need several cells or machines.
 #[test]
+#[ignore = "needs root and Chromium; run `cargo xtask test --system`"]
 fn console_manages_replicated_clusters_and_machines() -> Result<()> {
     let scripts = scripts()?;
     let extra_args = vec!["--local-machines-for=demo".to_owned()];
@@ -82,18 +92,13 @@ fn console_manages_replicated_clusters_and_machines() -> Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let demo = "demo".parse().context("name")?;
     runtime.block_on(async { fleet.client()?.create_organization(&demo).await.context("demo") })?;
-    run_script(&scripts, "machines.mjs", &fleet, |machines| {
-        machines.env("CONSOLE_MACHINES", if is_root() { "1" } else { "0" });
-    })
+    run_script(&scripts, "machines.mjs", &fleet, |_| ())
 }
 
 /// Other tests create network interfaces while the browser runs.
 #[test]
+#[ignore = "needs root and Chromium; run `cargo xtask test --system`"]
 fn browser_ignores_network_changes() -> Result<()> {
-    if !is_root() {
-        eprintln!("skipped: a network namespace requires root");
-        return Ok(());
-    }
     let mut script = command_with_death_signal("unshare", Signal::SIGKILL);
     script.args(["--net", "node"]).arg(scripts()?.join("network-change.mjs"));
     let finished = output_of(script)?;
@@ -155,6 +160,7 @@ fn run_script(
 /// Checks the time to first paint. The limit is generous, so that only a real regression fails. It measures
 /// elapsed time, so `.config/nextest.toml` runs no other test beside it.
 #[test]
+#[ignore = "needs Chromium; run `cargo xtask test --system`"]
 fn first_paint_is_fast_and_small() -> Result<()> {
     let scripts = scripts()?;
     let fleet = TestFleet::start(FleetOptions::default())?;

@@ -33,6 +33,7 @@ const MAX_REPLICATED_OUTAGE: Duration = Duration::from_secs(3);
 const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 async fn every_kind_of_fault_is_quarantined_the_first_time() -> Result<()> {
     let fleet = start_fleet(1)?;
     let outcome = async {
@@ -90,6 +91,7 @@ async fn fault_is_quarantined(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 async fn stored_fault_does_not_loop_and_a_second_fault_isolates_the_organization() -> Result<()> {
     let fleet = start_fleet(1)?;
     let outcome = async {
@@ -126,6 +128,7 @@ async fn stored_fault_does_not_loop_and_a_second_fault_isolates_the_organization
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 async fn retry_on_other_replicas_takes_down_only_one_cell() -> Result<()> {
     let fleet = start_fleet(3)?;
     let outcome = async {
@@ -154,6 +157,7 @@ async fn retry_on_other_replicas_takes_down_only_one_cell() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 async fn signals_quarantine_no_cluster_and_isolation_changes_while_serving() -> Result<()> {
     let fleet = start_fleet(1)?;
     let outcome = async {

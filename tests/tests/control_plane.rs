@@ -13,6 +13,7 @@ fn start_fleet() -> Result<TestFleet> {
 }
 
 #[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn health_version_and_metrics_are_served() -> Result<()> {
     let fleet = start_fleet()?;
     let kubectl = fleet.kubectl();
@@ -27,6 +28,7 @@ fn health_version_and_metrics_are_served() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn kubectl_creates_reads_and_deletes_objects() -> Result<()> {
     let fleet = start_fleet()?;
     let kubectl = fleet.kubectl();
@@ -48,6 +50,7 @@ fn kubectl_creates_reads_and_deletes_objects() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn kubectl_applies_and_patches_objects() -> Result<()> {
     let fleet = start_fleet()?;
     let kubectl = fleet.kubectl();
@@ -81,6 +84,7 @@ fn kubectl_applies_and_patches_objects() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn kubectl_lists_and_explains_resources() -> Result<()> {
     let fleet = start_fleet()?;
     let kubectl = fleet.kubectl();
@@ -104,6 +108,7 @@ fn kubectl_lists_and_explains_resources() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn a_namespace_is_deleted_with_its_objects() -> Result<()> {
     let fleet = start_fleet()?;
     let kubectl = fleet.kubectl();
@@ -118,6 +123,7 @@ fn a_namespace_is_deleted_with_its_objects() -> Result<()> {
 
 /// Without a node, pods stay Pending, but all controllers above them work.
 #[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn controllers_manage_a_deployment() -> Result<()> {
     let fleet = start_fleet()?;
     let kubectl = fleet.kubectl();
@@ -166,6 +172,7 @@ fn controllers_manage_a_deployment() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn a_service_account_has_only_the_access_of_its_roles() -> Result<()> {
     let fleet = start_fleet()?;
     let kubectl = fleet.kubectl();
@@ -203,6 +210,7 @@ fn a_service_account_has_only_the_access_of_its_roles() -> Result<()> {
 
 /// Each row is a request, followed by the code, reason and message of the expected Status.
 #[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn bad_requests_get_a_status() -> Result<()> {
     let fleet = start_fleet()?;
     fleet.kubectl().wait_for_output("get configmap", "kube-root-ca.crt", WAIT_TIMEOUT)?;
@@ -303,6 +311,7 @@ fn bad_requests_get_a_status() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn the_cli_creates_lists_and_deletes_a_cluster() -> Result<()> {
     let fleet = start_fleet()?;
     let created = fleet.roadstead(&["cluster", "create", "acme", "--org", "demo"])?;
@@ -335,6 +344,7 @@ fn the_cli_creates_lists_and_deletes_a_cluster() -> Result<()> {
 
 /// Credentials of one cluster are not valid for any other cluster.
 #[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn tenants_are_isolated() -> Result<()> {
     let fleet = start_fleet()?;
     fleet.roadstead(&["fleet", "org", "create", "red"])?;
@@ -393,6 +403,7 @@ fn tenants_are_isolated() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn data_survives_restart() -> Result<()> {
     let mut fleet = start_fleet()?;
     let kubectl = fleet.kubectl();
@@ -414,6 +425,7 @@ fn runtime() -> Result<tokio::runtime::Runtime> {
 }
 
 #[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn reports_a_port_or_data_directory_that_is_in_use() -> Result<()> {
     let fleet = TestFleet::start(FleetOptions { demo: false, ..FleetOptions::default() })?;
     let same_dir = fleet.command("up").args(["--nodes", "0"]).output()?;

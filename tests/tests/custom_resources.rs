@@ -12,12 +12,14 @@ const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitio
 const DEFAULT_CRONTABS: &str = "/apis/stable.example.com/v1/namespaces/default/crontabs";
 
 #[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn a_crd_is_usable_soon_after_its_creation() -> Result<()> {
     let fleet = TestFleet::start(FleetOptions::default())?;
     fleet.with_diagnostics(usable_soon_after_creation(&TestClient::new(&fleet)?))
 }
 
 #[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn kubectl_shows_custom_objects() -> Result<()> {
     with_crontabs(|kubectl, _| {
         create_my_crontab(kubectl)?;
@@ -26,6 +28,7 @@ fn kubectl_shows_custom_objects() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn custom_objects_are_validated_patched_and_scaled() -> Result<()> {
     with_crontabs(|kubectl, _| {
         create_my_crontab(kubectl)?;
@@ -34,31 +37,37 @@ fn custom_objects_are_validated_patched_and_scaled() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn server_side_apply_follows_the_schema() -> Result<()> {
     with_crontabs(|_, api| server_side_apply(api))
 }
 
 #[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn garbage_collection_and_quotas_cover_custom_objects() -> Result<()> {
     with_crontabs(|kubectl, _| controllers_handle_custom_objects(kubectl))
 }
 
 #[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn roles_cover_custom_resources() -> Result<()> {
     with_crontabs(|kubectl, _| rbac(kubectl))
 }
 
 #[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn conflicting_names_and_invalid_crds_are_refused() -> Result<()> {
     with_crontabs(|kubectl, _| names_and_conditions(kubectl))
 }
 
 #[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn discovery_and_openapi_follow_a_crd() -> Result<()> {
     with_crontabs(|_, api| discovery_and_openapi(api))
 }
 
 #[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn a_thousand_custom_objects_are_listed() -> Result<()> {
     with_crontabs(|_, api| {
         create_many_crontabs(api)?;
@@ -67,6 +76,7 @@ fn a_thousand_custom_objects_are_listed() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn a_crd_is_deleted_with_its_objects() -> Result<()> {
     with_crontabs(|kubectl, api| {
         create_many_crontabs(api)?;

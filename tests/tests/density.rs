@@ -17,6 +17,7 @@ const SETTLE_TIME: Duration = Duration::from_secs(8);
 const MAX_KIB: u64 = 2048;
 
 #[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn idle_cluster_uses_little_memory() -> Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let fleet = TestFleet::start(FleetOptions::default())?;

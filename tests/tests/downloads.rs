@@ -93,6 +93,7 @@ resource "terraform_data" "application" {
 "#;
 
 #[test]
+#[ignore = "needs root and Terraform; run `cargo xtask test --system`"]
 fn a_new_user_needs_only_the_fleets_downloads() -> Result<()> {
     ensure!(is_root(), "this test creates network namespaces and starts containers: run it as root");
     let extra_args = vec!["--local-machines-for=acme,globex".to_owned()];

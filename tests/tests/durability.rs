@@ -20,11 +20,13 @@ const MAX_KILL_DELAY: Duration = Duration::from_millis(350);
 const CONCURRENT_CREATES: usize = 1000;
 
 #[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn acknowledged_objects_survive_kill_9() -> Result<()> {
     kill_during_creates(5)
 }
 
 #[test]
+#[ignore = "slow; run `cargo xtask test --long`"]
 fn acknowledged_objects_survive_kill_9_long() -> Result<()> {
     kill_during_creates(20)
 }
@@ -113,6 +115,7 @@ async fn names(api: &ApiClient) -> Result<BTreeSet<String>> {
 }
 
 #[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn a_deleted_object_stays_deleted_and_revisions_only_grow() -> Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let fleet = TestFleet::start(FleetOptions::default())?;

@@ -120,6 +120,7 @@ fn pod() -> Value {
 }
 
 #[tokio::test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 async fn the_programs_follow_the_protocol_of_envtest() -> Result<()> {
     let assets = EnvtestAssets::create("1.35")?;
     stdout_of(assets.command("etcd", "--help"))?;
@@ -151,6 +152,7 @@ async fn the_programs_follow_the_protocol_of_envtest() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 async fn flags_select_plugins_authorization_and_auditing() -> Result<()> {
     let assets = EnvtestAssets::create("1.36")?;
     let policy = json!({"apiVersion": "audit.k8s.io/v1", "kind": "Policy", "rules": [{"level": "Metadata"}]});
@@ -173,6 +175,7 @@ async fn flags_select_plugins_authorization_and_auditing() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 async fn a_webhook_can_listen_on_localhost() -> Result<()> {
     let webhook = WebhookServer::start("127.0.0.1:0".parse()?, &["localhost"], |_, review| {
         let response =
@@ -199,6 +202,7 @@ async fn a_webhook_can_listen_on_localhost() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn an_unsupported_flag_is_named_in_an_error() -> Result<()> {
     let assets = EnvtestAssets::create("1.35")?;
     for flag in [
@@ -239,6 +243,7 @@ fn run_script(controllers: &str, script: &str) -> Result<String> {
 }
 
 #[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn run_passes_every_argument_to_the_command() -> Result<()> {
     for arguments in ["--kubernetes-version 1.35 x", "-h", "-- x"] {
         let mut command = envtest()?;
@@ -249,6 +254,7 @@ fn run_passes_every_argument_to_the_command() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn a_variable_selects_the_controllers() -> Result<()> {
     const SET_UP: &str = "kubectl create deployment web --image=web
         kubectl create namespace old
@@ -275,6 +281,7 @@ fn a_variable_selects_the_controllers() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn the_command_can_clean_up_after_a_signal() -> Result<()> {
     let script =
         "trap 'kubectl get --raw /healthz; exit' TERM; kill $PPID; for _ in $(seq 600); do sleep 0.1; done";
@@ -283,6 +290,7 @@ fn the_command_can_clean_up_after_a_signal() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn a_test_decides_when_a_simulated_pod_ends() -> Result<()> {
     let script = r#"kubectl create job once --image=web
         kubectl wait --for='jsonpath={.status.ready}=1' job/once --timeout=60s
@@ -295,6 +303,7 @@ fn a_test_decides_when_a_simulated_pod_ends() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs the Python client; run `cargo xtask test --system`"]
 fn the_python_example_of_the_guide_passes() -> Result<()> {
     let (_, rest) =
         include_str!("../../docs/guides/envtest.md").split_once("```python").context("no example")?;

@@ -21,6 +21,7 @@ impl Drop for ChildGuard {
 }
 
 #[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn cell_and_gateway_serve_without_a_manager() -> Result<()> {
     let mut fleet = TestFleet::start(FleetOptions::default())?;
     fleet.kubectl().ok("create configmap before")?;

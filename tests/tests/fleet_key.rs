@@ -12,6 +12,7 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; run `cargo xtask test --long`"]
 async fn a_fleet_is_recovered_after_a_kill_at_each_step_of_a_key_rotation_long() -> Result<()> {
     let s3 = S3Server::start([127, 0, 0, 1].into(), &[])?;
     let dir = tempfile::tempdir()?;

@@ -67,6 +67,7 @@ fn status_shows_one_unready_node(fleet: &TestFleet) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn old_credentials_work_until_a_rotation_is_finished() -> Result<()> {
     let mut fleet = TestFleet::start(FleetOptions { demo: true, ..FleetOptions::default() })?;
     let old = kubectl_with_certificate(&fleet, "old.kubeconfig")?;

@@ -6,7 +6,7 @@ use anyhow::{Context, Result, bail, ensure};
 use base_ids::Slug;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use dev_testkit::{ApiClient, FleetOptions, Kubeconfig, TestFleet, is_root};
+use dev_testkit::{ApiClient, FleetOptions, Kubeconfig, TestFleet};
 use fleet_client::{ClientError, ManagerClient};
 use fleet_model::{
     Cluster, ClusterState, CreateCluster, CreateJoinToken, CreateNodePool, CreateToken, NodePoolState,
@@ -27,18 +27,21 @@ fn runtime() -> Result<tokio::runtime::Runtime> {
 }
 
 #[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn the_event_stream_follows_a_cluster() -> Result<()> {
     let fleet = TestFleet::start(FleetOptions::default())?;
     fleet.with_diagnostics(runtime()?.block_on(event_stream_reports_changes(&fleet)))
 }
 
 #[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn the_proxy_acts_as_its_caller() -> Result<()> {
     let fleet = TestFleet::start(FleetOptions::default())?;
     fleet.with_diagnostics(runtime()?.block_on(proxy_uses_the_callers_identity(&fleet)))
 }
 
 #[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn a_repeated_idempotency_key_creates_one_cluster() -> Result<()> {
     let fleet = TestFleet::start(FleetOptions::default())?;
     fleet.with_diagnostics(runtime()?.block_on(idempotency_key_prevents_duplicates(&fleet)))
@@ -251,6 +254,7 @@ async fn idempotency_key_prevents_duplicates(fleet: &TestFleet) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn deleted_cluster_is_purged_when_its_retention_period_ends() -> Result<()> {
     let mut fleet = TestFleet::start(FleetOptions::default())?;
     fleet.stop()?;
@@ -279,11 +283,8 @@ fn deleted_cluster_is_purged_when_its_retention_period_ends() -> Result<()> {
 /// Tests real machines: creates a pool, runs a pod on it, follows its log through the proxy, and checks the
 /// deletion receipt.
 #[test]
+#[ignore = "needs root; run `cargo xtask test --system`"]
 fn pool_machines_are_created_and_deleted() -> Result<()> {
-    if !is_root() {
-        println!("skipped: local machines use namespaces, which require root");
-        return Ok(());
-    }
     let fleet = TestFleet::start(FleetOptions::default())?;
     let outcome = runtime()?.block_on(async {
         let client = fleet.client()?;
@@ -387,11 +388,13 @@ async fn follow_a_log(raw: &RawClient, admin: &str) -> Result<()> {
 /// Whenever the fleet is killed, an accepted create completes exactly once, and an accepted delete removes
 /// everything.
 #[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn creates_and_deletes_complete_after_a_crash() -> Result<()> {
     crash_after(&[12, 120])
 }
 
 #[test]
+#[ignore = "slow; run `cargo xtask test --long`"]
 fn creates_and_deletes_complete_after_a_crash_long() -> Result<()> {
     crash_after(&[3, 40])
 }

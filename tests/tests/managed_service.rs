@@ -23,6 +23,7 @@ const SHOP: &str = "/api/v1/organizations/acme/clusters/shop";
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs PostgreSQL and an SMTP server; run `cargo xtask test --system`"]
 async fn a_company_goes_from_sign_up_to_statement() -> Result<()> {
     let mut postgres = TestPostgres::start()?;
     let smtp = SmtpServer::start()?;
@@ -197,6 +198,7 @@ const COMMANDS: &[(&str, &str)] = &[
 ];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 async fn the_commands_work_and_a_crash_changes_no_statement() -> Result<()> {
     let extra_args = vec!["--egress-allow=127.0.0.1/32".to_owned()];
     let mut fleet = TestFleet::start(FleetOptions { demo: false, extra_args, ..FleetOptions::default() })?;

@@ -177,6 +177,7 @@ fn append(path: &Path, text: &str) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root; run `cargo xtask test --system`"]
 fn roles_are_set_up_and_run_as_services() -> Result<()> {
     // An empty /run hides the host's systemd, if it has one.
     let setup_script = "ip link set lo up && mount -t tmpfs run /run && ulimit -Sn 512 && ";

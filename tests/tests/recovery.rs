@@ -18,6 +18,7 @@ const TIMEOUT: Duration = Duration::from_secs(90);
 const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs PostgreSQL; run `cargo xtask test --system`"]
 async fn fleet_survives_an_old_dump_a_lost_database_and_lost_cells() -> Result<()> {
     let mut postgres = TestPostgres::start()?;
     let database = postgres.database()?;

@@ -84,6 +84,7 @@ fn runtime() -> Result<tokio::runtime::Runtime> {
 
 /// Checks that the API follows its OpenAPI document for any input.
 #[test]
+#[ignore = "slow; run `cargo xtask test --long`"]
 fn schemathesis_finds_nothing() -> Result<()> {
     let program = tool("schemathesis", "schemathesis")?;
     let fleet = TestFleet::start(FleetOptions::default())?;
@@ -122,6 +123,7 @@ fn schemathesis_finds_nothing() -> Result<()> {
 /// Kills the manager between doing the work and recording the response. After a retry, each organization must
 /// exist once, with one ID.
 #[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn idempotent_requests_survive_kill_9() -> Result<()> {
     const ROUNDS: usize = 4;
     const CONCURRENT_REQUESTS: usize = 12;
@@ -197,6 +199,7 @@ fn idempotent_requests_survive_kill_9() -> Result<()> {
 
 /// A full store is not a temporary failure, so the response must not ask the client to retry.
 #[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn a_full_store_refuses_join_tokens_with_a_conflict() -> Result<()> {
     let fleet = TestFleet::start(FleetOptions { demo: false, ..FleetOptions::default() })?;
     let api = Api::new(&fleet)?;
@@ -214,6 +217,7 @@ fn a_full_store_refuses_join_tokens_with_a_conflict() -> Result<()> {
 
 /// With PostgreSQL, all writes survive `kill -9`.
 #[test]
+#[ignore = "needs PostgreSQL; run `cargo xtask test --system`"]
 fn a_fleet_runs_on_postgres() -> Result<()> {
     let mut postgres = TestPostgres::start()?;
     let database = Some(postgres.database()?);
@@ -239,6 +243,7 @@ fn a_fleet_runs_on_postgres() -> Result<()> {
 /// The operator's password is in a private file and works. An unknown user gets the same response, in the
 /// same time, as a wrong password.
 #[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn the_operator_signs_in() -> Result<()> {
     use std::os::unix::fs::PermissionsExt;
 
@@ -300,6 +305,7 @@ fn the_operator_signs_in() -> Result<()> {
 
 /// Connections that send nothing are closed, and do not delay other clients.
 #[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn idle_connections_are_closed() -> Result<()> {
     let fleet = TestFleet::start(FleetOptions { demo: false, ..FleetOptions::default() })?;
     let api = Api::new(&fleet)?;

@@ -20,6 +20,7 @@ impl Drop for KillOnDrop {
 }
 
 #[test]
+#[ignore = "needs an OpenID provider from npm; run `cargo xtask test --system`"]
 fn a_person_signs_in_at_a_real_issuer() -> Result<()> {
     let extra_args = vec!["--egress-allow=127.0.0.1/32".to_owned()];
     let fleet = TestFleet::start(FleetOptions { demo: false, extra_args, ..FleetOptions::default() })?;

@@ -20,6 +20,7 @@ const LARGE_TRANSFER_BYTES: usize = 48 << 20;
 const TIMEOUT: Duration = Duration::from_secs(100);
 
 #[test]
+#[ignore = "needs root; run `cargo xtask test --system`"]
 fn streams_deliver_all_data_intact() -> Result<()> {
     ensure!(is_root(), "this test creates network namespaces and starts containers: run it as root");
     let fleet = TestFleet::start(FleetOptions { nodes: 1, ..FleetOptions::default() })?;

@@ -12,6 +12,7 @@ const TRACE: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn collector_receives_the_request_span() -> Result<()> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     let collector = runtime.block_on(TestCollector::start());
@@ -59,6 +60,7 @@ fn collector_receives_the_request_span() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn fleet_serves_and_stops_with_an_unresponsive_collector() -> Result<()> {
     // Accepts connections but never responds.
     let silent = std::net::TcpListener::bind("127.0.0.1:0")?;

@@ -35,6 +35,7 @@ fn configuration() -> Result<String> {
 }
 
 #[test]
+#[ignore = "needs Terraform; run `cargo xtask test --system`"]
 fn the_quickstart_works() -> Result<()> {
     let fleet = TestFleet::start(FleetOptions::default())?;
     let mut terraform = TerraformWorkspace::new(&TerraformWorkspace::provider()?)?;
@@ -93,6 +94,7 @@ fn the_quickstart_works() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs Terraform; run `cargo xtask test --system`"]
 fn replicas_and_deletion_settings_change_in_place() -> Result<()> {
     let fleet = TestFleet::start(FleetOptions { cells: 3, ..FleetOptions::default() })?;
     let mut terraform = TerraformWorkspace::new(&TerraformWorkspace::provider()?)?;
@@ -130,6 +132,7 @@ fn replicas_and_deletion_settings_change_in_place() -> Result<()> {
 
 /// A plan refreshes every resource, so an empty one shows that the manager has stored the configured values.
 #[test]
+#[ignore = "needs Terraform; run `cargo xtask test --system`"]
 fn managed_service_resources_change_in_place() -> Result<()> {
     base_net::tls::install_crypto_provider();
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
@@ -191,6 +194,7 @@ fn managed_service_resources_change_in_place() -> Result<()> {
 /// The provider finds its settings without configuration, either from `roadstead login` or from the data
 /// directory of `roadstead up` in or above the working directory.
 #[test]
+#[ignore = "needs Terraform; run `cargo xtask test --system`"]
 fn stored_login_or_data_directory_is_enough() -> Result<()> {
     let fleet = TestFleet::start(FleetOptions::default())?;
     let configuration = "provider \"roadstead\" {\n  organization = \"demo\"\n}\n\
@@ -258,11 +262,13 @@ enum KillTarget {
 }
 
 #[test]
+#[ignore = "needs Terraform; run `cargo xtask test --system`"]
 fn killed_apply_converges_without_duplicates() -> Result<()> {
     kill_applies(&[(KillTarget::Terraform, KillPoint::Pool), (KillTarget::Manager, KillPoint::Machine)])
 }
 
 #[test]
+#[ignore = "slow; run `cargo xtask test --long`"]
 fn killed_apply_converges_without_duplicates_long() -> Result<()> {
     kill_applies(&[
         (KillTarget::Terraform, KillPoint::Cluster),

@@ -51,6 +51,7 @@ fn runtime() -> Result<Runtime> {
 
 /// The examples of all types form one configuration.
 #[test]
+#[ignore = "needs Terraform; run `cargo xtask test --system`"]
 fn the_examples_apply_and_drift_shows_exactly() -> Result<()> {
     let runtime = runtime()?;
     let fleet = TestFleet::start(FleetOptions::default())?;
@@ -317,6 +318,7 @@ fn generate(seed: u64, values: &mut StdRng) -> (String, Vec<(String, String)>) {
 
 /// `ROADSTEAD_SEED` selects other configurations.
 #[test]
+#[ignore = "needs Terraform; run `cargo xtask test --system`"]
 fn plans_are_empty_after_apply_and_import() -> Result<()> {
     let seed: u64 = std::env::var("ROADSTEAD_SEED").map_or(Ok(1), |text| text.parse())?;
     let mut values = StdRng::seed_from_u64(!seed);
@@ -349,6 +351,7 @@ fn plans_are_empty_after_apply_and_import() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs Terraform; run `cargo xtask test --system`"]
 fn no_secret_is_stored() -> Result<()> {
     const SECRET: &str = "the-write-only-secret";
     base_net::tls::install_crypto_provider();
@@ -357,12 +360,8 @@ fn no_secret_is_stored() -> Result<()> {
     let extra_args = vec!["--egress-allow=127.0.0.1/32".to_owned()];
     let fleet = TestFleet::start(FleetOptions { extra_args, ..FleetOptions::default() })?;
     let client = runtime.block_on(async { fleet.client() })?;
-    let mut programs = vec![("terraform", workspace(&fleet)?)];
-    match find_opentofu() {
-        Ok(tofu) => programs.push(("tofu", workspace(&fleet)?.with_binary(tofu))),
-        Err(error) if std::env::var_os("CI").is_some() => return Err(error),
-        Err(error) => println!("OpenTofu is not tested: {error}"),
-    }
+    let programs =
+        [("terraform", workspace(&fleet)?), ("tofu", workspace(&fleet)?.with_binary(find_opentofu()?))];
     for (name, mut terraform) in programs {
         terraform.set_env("TF_VAR_name", name);
         terraform.set_env("TF_VAR_secret", SECRET);
@@ -399,6 +398,7 @@ fn no_secret_is_stored() -> Result<()> {
 
 /// Applies the example, with a local chart and without machines.
 #[test]
+#[ignore = "needs Terraform; run `cargo xtask test --system`"]
 fn the_kubernetes_and_helm_providers_work_in_the_apply_that_creates_their_cluster() -> Result<()> {
     const OVERRIDES: &str = r#"
 module "shop" {
@@ -420,14 +420,7 @@ resource "terraform_data" "token" {
   }
 }
 "#;
-    let plugins = match dev_testkit::tool_path("terraform-providers/plugins") {
-        Ok(plugins) => plugins,
-        Err(error) if std::env::var_os("CI").is_some() => return Err(error),
-        Err(error) => {
-            println!("the kubernetes and helm providers are not tested: {error}");
-            return Ok(());
-        }
-    };
+    let plugins = dev_testkit::tool_path("terraform-providers/plugins")?;
     let fleet = TestFleet::start(FleetOptions::default())?;
     let terraform = workspace(&fleet)?;
     let work = terraform.work_dir();
@@ -464,6 +457,7 @@ fn many_clusters(prefix: &str, count: usize) -> String {
 
 /// Two applies with separate states compete for the same names. Each cluster must end up in exactly one state.
 #[test]
+#[ignore = "needs Terraform; run `cargo xtask test --system`"]
 fn two_applies_at_once_leave_no_orphan() -> Result<()> {
     let runtime = runtime()?;
     let fleet = TestFleet::start(FleetOptions::default())?;
@@ -492,7 +486,7 @@ fn two_applies_at_once_leave_no_orphan() -> Result<()> {
 }
 
 #[test]
-#[ignore = "a benchmark; run it with --release"]
+#[ignore = "a benchmark; see CONTRIBUTING.md"]
 fn one_apply_creates_100_clusters() -> Result<()> {
     let fleet = TestFleet::start(FleetOptions::default())?;
     let terraform = workspace(&fleet)?;

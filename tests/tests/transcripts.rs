@@ -2,7 +2,7 @@
 //! `tests/transcripts`.
 //!
 //! Each kubectl version has its own test, with a cluster and a machine for the commands that need one. The older
-//! versions run only with `--long`. A version that is not installed is skipped with a notice.
+//! versions run only with `--long`.
 //!
 //! - `ROADSTEAD_GOLDEN=write` records the actual output as the expected output of the versions that run. After
 //!   adding or changing a command, record all versions.
@@ -27,25 +27,25 @@ const KUBECTLS: &[&str] = &["1.20", "1.32", "1.36"];
 const HELM_VERSIONS: &[&str] = &["3", "4"];
 
 #[test]
+#[ignore = "needs root; run `cargo xtask test --system`"]
 fn kubectl_1_36_and_helm_4_match_transcripts() -> Result<()> {
     check_transcripts("1.36", Some("4"))
 }
 
 #[test]
+#[ignore = "slow; run `cargo xtask test --long`"]
 fn kubectl_1_32_and_helm_3_match_transcripts_long() -> Result<()> {
     check_transcripts("1.32", Some("3"))
 }
 
 #[test]
+#[ignore = "slow; run `cargo xtask test --long`"]
 fn kubectl_1_20_matches_transcripts_long() -> Result<()> {
     check_transcripts("1.20", None)
 }
 
 /// Runs the transcripts with one kubectl version, and with the Helm version from the same period.
 fn check_transcripts(kubectl: &'static str, helm: Option<&'static str>) -> Result<()> {
-    if find_program(&format!("kubectl-{kubectl}")).is_none() {
-        return Ok(());
-    }
     if let Some(kubeconfig) = std::env::var_os("ROADSTEAD_KUBECONFIG") {
         let homes = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR"))?;
         let user = ShellUser::new(homes.path(), kubectl, &std::fs::read_to_string(kubeconfig)?)?;
@@ -124,9 +124,8 @@ fn session(
     let pool = ["nodepool", "create", "workers", "--cluster", &cluster, "--size", "1", "--org", "acme"];
     fleet.roadstead(&pool)?;
     results.push(user.run_transcript(&KUBECTL_WITH_A_NODE, version)?);
-    if let Some(helm) = helm
-        && user.use_program("helm", helm)?
-    {
+    if let Some(helm) = helm {
+        user.use_program("helm", helm)?;
         results.push(user.run_transcript(&HELM, helm)?);
     }
     Ok(results)
@@ -146,11 +145,11 @@ impl ShellUser {
         Ok(user)
     }
 
-    /// Adds this version of a program to `PATH`. Returns false if it is not installed.
-    fn use_program(&self, program: &str, version: &str) -> Result<bool> {
-        let Some(installed) = find_program(&format!("{program}-{version}")) else { return Ok(false) };
+    /// Adds this version of a program to `PATH`.
+    fn use_program(&self, program: &str, version: &str) -> Result<()> {
+        let installed = tool("kubectl", &format!("{program}-{version}"))?;
         std::os::unix::fs::symlink(installed, self.home.join("programs").join(program))?;
-        Ok(true)
+        Ok(())
     }
 
     fn run_transcript(
@@ -171,11 +170,6 @@ impl ShellUser {
     }
 }
 
-/// Returns a program that was installed for the tests, or prints a notice if it is missing.
-fn find_program(program: &str) -> Option<PathBuf> {
-    tool("kubectl", program).inspect_err(|error| eprintln!("SKIPPED: no {program}: {error}")).ok()
-}
-
 fn check_results(results: Vec<TranscriptResult>) -> Result<()> {
     if std::env::var_os("ROADSTEAD_GOLDEN").is_some_and(|value| value == "write") {
         return results.iter().try_for_each(|result| result.script.record(result.version, &result.outputs));
@@ -192,11 +186,10 @@ fn check_results(results: Vec<TranscriptResult>) -> Result<()> {
 
 /// Every subcommand of the newest kubectl must appear in a transcript.
 #[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn transcripts_cover_every_kubectl_subcommand() -> Result<()> {
-    let Some(kubectl) = KUBECTLS.last().and_then(|version| find_program(&format!("kubectl-{version}")))
-    else {
-        return Ok(());
-    };
+    let newest = KUBECTLS.last().context("no version of kubectl")?;
+    let kubectl = tool("kubectl", &format!("kubectl-{newest}"))?;
     let scripts = [KUBECTL_WITHOUT_A_NODE.read()?, KUBECTL_WITH_A_NODE.read()?];
     let commands: Vec<String> =
         scripts.iter().flat_map(Transcript::commands).map(|command| format!("{command} ")).collect();

@@ -49,6 +49,7 @@ fn check_transfer(fleet: &TestFleet, source: &Path) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn objects_are_copied_between_clusters_and_files() -> Result<()> {
     let fleet = TestFleet::start(FleetOptions::default())?;
     check_transfer(&fleet, &fleet.demo_kubeconfig())
@@ -72,7 +73,7 @@ impl Drop for StockServer {
 }
 
 #[test]
-#[ignore = "needs etcd and kube-apiserver on PATH, for example from conda-forge's etcd and kubernetes-server"]
+#[ignore = "needs etcd and kube-apiserver on PATH; see CONTRIBUTING.md"]
 fn objects_are_imported_from_a_stock_api_server() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let (etcd, peer, api): (SocketAddr, SocketAddr, SocketAddr) = (free_port()?, free_port()?, free_port()?);

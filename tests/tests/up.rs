@@ -38,6 +38,7 @@ fn sign_in(fleet: &TestFleet) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn fleet_starts_only_with_its_own_database() -> Result<()> {
     let mut fleet = TestFleet::start(FleetOptions { demo: false, ..FleetOptions::default() })?;
     fleet.roadstead(&["fleet", "org", "create", "acme"])?;
@@ -84,6 +85,7 @@ fn fleet_starts_only_with_its_own_database() -> Result<()> {
 
 /// `--adopt-database` overrides the check, and the stored credentials stay valid.
 #[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn fleet_adopts_another_database_on_request() -> Result<()> {
     let mut adopting = TestFleet::start(FleetOptions { demo: false, ..FleetOptions::default() })?;
     adopting.stop()?;
@@ -114,6 +116,7 @@ fn fleet_adopts_another_database_on_request() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn members_enroll_again_after_their_certificates_have_expired() -> Result<()> {
     let mut fleet = TestFleet::start(FleetOptions::default())?;
     fleet.kubectl().ok("create configmap kept")?;
@@ -136,6 +139,7 @@ fn members_enroll_again_after_their_certificates_have_expired() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root; run `cargo xtask test --system`"]
 fn fleet_starts_on_a_full_disk_and_recovers_when_space_is_freed() -> Result<()> {
     // Temporary directories, and so the fleet's, are then on a small file system.
     let setup_script = "ip link set lo up && mount -t tmpfs -o size=300m disk /mnt && export TMPDIR=/mnt && ";
@@ -159,6 +163,7 @@ fn fleet_starts_on_a_full_disk_and_recovers_when_space_is_freed() -> Result<()> 
 }
 
 #[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn one_corrupt_cluster_does_not_affect_others() -> Result<()> {
     let mut fleet = TestFleet::start(FleetOptions::default())?;
     let outcome = corrupt_files_and_restart(&mut fleet);

@@ -33,6 +33,7 @@ fn released_fixtures_and_migrations_are_unchanged() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn an_unsupported_data_directory_is_refused_and_left_untouched() -> Result<()> {
     let dir = tempfile::tempdir()?;
     unpack(UNSUPPORTED_FIXTURE, dir.path())?;
@@ -55,6 +56,7 @@ fn an_unsupported_data_directory_is_refused_and_left_untouched() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn an_old_data_directory_is_served() -> Result<()> {
     let fleet = start_old_fleet()?;
     fleet.with_diagnostics(check_contents(&fleet))
@@ -62,6 +64,7 @@ fn an_old_data_directory_is_served() -> Result<()> {
 
 /// The database is recovered into PostgreSQL, although SQLite wrote its dump.
 #[test]
+#[ignore = "needs PostgreSQL; run `cargo xtask test --system`"]
 fn an_old_bucket_brings_back_the_whole_fleet() -> Result<()> {
     let mut postgres = TestPostgres::start()?;
     let database = postgres.database()?;
@@ -127,6 +130,7 @@ fn check_contents(fleet: &TestFleet) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn an_old_backup_can_be_forked_and_restored() -> Result<()> {
     let fleet = start_old_fleet()?;
     let early_revision = std::fs::read_to_string(fleet.data().join(EARLY_REVISION_FILE))?;

@@ -33,7 +33,7 @@ exec qemu-system-x86_64 -accel "${ROADSTEAD_VM_ACCEL:-tcg}" -cpu max -smp 2 -m 4
 "#;
 
 #[tokio::test]
-#[ignore = "slow; `cargo xtask test-vm` runs it"]
+#[ignore = "needs root and QEMU; run `cargo xtask test --vm`"]
 async fn package_works_with_systemd_and_cgroup_v2_across_a_reboot() -> Result<()> {
     let package =
         std::env::var_os("ROADSTEAD_PACKAGE").context("ROADSTEAD_PACKAGE must name the .deb file")?;

@@ -68,6 +68,7 @@ spec:
 "#;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root; run `cargo xtask test --system`"]
 async fn data_follows_its_pod_to_a_replacement_machine() -> Result<()> {
     ensure!(is_root(), "this test creates network namespaces and starts containers: run it as root");
     let fleet = TestFleet::start(FleetOptions { nodes: 1, ..FleetOptions::default() })?;

@@ -61,6 +61,7 @@ fn setup_with(configuration: &str) -> Result<TestSetup> {
 }
 
 #[test]
+#[ignore = "needs Terraform; run `cargo xtask test --system`"]
 fn creates_updates_replaces_and_destroys_all_resources() -> Result<()> {
     let rest = r#"
 resource "roadstead_join_token" "rack" {
@@ -198,6 +199,7 @@ fn plans_warn_about_their_effects(
 
 /// A new token would replace the machine that has the old one in its user data.
 #[test]
+#[ignore = "needs Terraform; run `cargo xtask test --system`"]
 fn enrollment_tokens_are_kept_after_use_and_expiry() -> Result<()> {
     let TestSetup { mut terraform, fake, _runtime } = start_setup()?;
     // An operator needs no organization.
@@ -253,6 +255,7 @@ fn enrollment_tokens_are_kept_after_use_and_expiry() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs Terraform; run `cargo xtask test --system`"]
 fn memory_budget_is_set_corrected_and_reset() -> Result<()> {
     let budget = r#"
 resource "roadstead_memory_budget" "web" {
@@ -277,6 +280,7 @@ resource "roadstead_memory_budget" "web" {
 }
 
 #[test]
+#[ignore = "needs Terraform; run `cargo xtask test --system`"]
 fn corrects_drift() -> Result<()> {
     let TestSetup { terraform, fake, _runtime } = setup_with(&format!("{WEB}{POOL}"))?;
     terraform.apply()?;
@@ -298,6 +302,7 @@ fn corrects_drift() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs Terraform; run `cargo xtask test --system`"]
 fn imports_existing_resources() -> Result<()> {
     let TestSetup { terraform, fake, _runtime } = setup_with(&format!("{WEB}{POOL}"))?;
     terraform.apply()?;
@@ -324,6 +329,7 @@ fn imports_existing_resources() -> Result<()> {
 
 /// A cluster's name is editable, so a pool that refers to it by name must survive a rename.
 #[test]
+#[ignore = "needs Terraform; run `cargo xtask test --system`"]
 fn renaming_a_cluster_keeps_its_pools() -> Result<()> {
     let by_name = format!("{WEB}{}", POOL.replace("web.id", "web.name"));
     let TestSetup { terraform, fake, _runtime } = setup_with(&by_name)?;
@@ -341,6 +347,7 @@ fn renaming_a_cluster_keeps_its_pools() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs Terraform; run `cargo xtask test --system`"]
 fn errors_name_the_problem_and_its_location() -> Result<()> {
     let TestSetup { terraform, fake, _runtime } = setup_with("")?;
     let cluster = |rest: &str| format!("resource \"roadstead_cluster\" \"x\" {{\n{rest}\n}}\n");
@@ -397,6 +404,7 @@ fn errors_name_the_problem_and_its_location() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs Terraform; run `cargo xtask test --system`"]
 fn errors_of_the_manager_come_with_advice() -> Result<()> {
     let TestSetup { terraform, fake, _runtime } = setup_with(WEB)?;
     for (status, expected) in
@@ -417,6 +425,7 @@ fn errors_of_the_manager_come_with_advice() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs Terraform; run `cargo xtask test --system`"]
 fn version_change_rolls_back_or_upgrades_in_place() -> Result<()> {
     let TestSetup { terraform, fake, _runtime } = setup_with(WEB)?;
     terraform.apply()?;
@@ -431,6 +440,7 @@ fn version_change_rolls_back_or_upgrades_in_place() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs Terraform; run `cargo xtask test --system`"]
 fn tolerates_unknown_provider_configuration() -> Result<()> {
     // The organization is known only after another resource has been applied.
     let configuration = format!(
@@ -447,6 +457,7 @@ fn tolerates_unknown_provider_configuration() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs Terraform; run `cargo xtask test --system`"]
 fn timed_out_creation_leaves_a_tainted_resource() -> Result<()> {
     let pool = POOL.replace("size    = 2", "size = 2\n  timeouts = { create = \"2s\", update = \"2s\" }");
     let TestSetup { terraform, fake, _runtime } = setup_with(&format!("{WEB}{pool}"))?;
@@ -468,6 +479,7 @@ fn timed_out_creation_leaves_a_tainted_resource() -> Result<()> {
 /// Kills the apply after the manager has created the resources but before Terraform knows, and then applies
 /// again.
 #[test]
+#[ignore = "needs Terraform; run `cargo xtask test --system`"]
 fn killed_apply_creates_no_duplicates() -> Result<()> {
     let tokens = r#"
 resource "roadstead_api_token" "one" {
@@ -526,6 +538,7 @@ resource "roadstead_api_token" "two" {
 /// This must not be treated as a rejection, or the next apply would conflict with the resource that this one
 /// created.
 #[test]
+#[ignore = "needs Terraform; run `cargo xtask test --system`"]
 fn waits_for_a_creation_that_is_still_in_progress() -> Result<()> {
     let TestSetup { terraform, fake, _runtime } = setup_with(WEB)?;
     fake.state().still_running = 8;
@@ -547,6 +560,7 @@ fn running_the_provider_directly_prints_an_explanation() -> Result<()> {
 
 /// If Terraform is killed, the provider exits and removes its socket.
 #[test]
+#[ignore = "needs Terraform; run `cargo xtask test --system`"]
 fn provider_exits_and_cleans_up_when_terraform_is_killed() -> Result<()> {
     let TestSetup { mut terraform, fake, _runtime } = setup_with(WEB)?;
     let sockets = terraform.work_dir().join("sockets");

@@ -1,6 +1,6 @@
 // Tests common uses of the fabric8 client, which Spark, Flink and Jenkins use, against a Roadstead cluster.
 //
-// Run as `java -cp 'JARS/*' Journey.java [POD]` with KUBECONFIG set. It works with versions 6 and 7. POD's first
+// Run as `java -cp 'JARS/*' Journey.java POD` with KUBECONFIG set. It works with versions 6 and 7. POD's first
 // container must have a shell, and echo on port 9000.
 
 import io.fabric8.kubernetes.api.model.ConfigMap;
@@ -77,10 +77,8 @@ public class Journey {
         try (var client = new KubernetesClientBuilder().build()) {
             writeAndWatch(client);
             System.out.println("ok: write and watch");
-            if (args.length > 0) {
-                streams(client, args[0]);
-                System.out.println("ok: exec, logs and port-forward");
-            }
+            streams(client, args[0]);
+            System.out.println("ok: exec, logs and port-forward");
         } catch (Throwable error) {
             error.printStackTrace();
             System.exit(1);

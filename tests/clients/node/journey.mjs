@@ -1,6 +1,6 @@
 // Tests common uses of the official JavaScript client against a Roadstead cluster.
 //
-// Run as `node journey.mjs [POD]` with KUBECONFIG set. POD's first container must have a shell. Each step prints its
+// Run as `node journey.mjs POD` with KUBECONFIG set. POD's first container must have a shell. Each step prints its
 // name and duration. The run stops at the first result that differs from upstream's API server.
 //
 // Not here: full coverage of the server's rules. This checks how the client handles its responses.
@@ -316,8 +316,7 @@ async function execute(pod) {
 }
 
 const steps = { createAndList, watchAndResume, bookmarks, informer, patches, serverSideApply, customObjects, leaderElection };
-const pod = process.argv[2];
-if (pod) steps.execute = () => execute(pod);
+steps.execute = () => execute(process.argv[2]);
 await core.createNamespace({ body: { metadata: { name: NAMESPACE } } });
 // A controller adds this ConfigMap. Its event must not arrive among those that a step expects.
 await events(MAPS, { fieldSelector: "metadata.name=kube-root-ca.crt" }, 1);

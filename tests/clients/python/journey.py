@@ -1,6 +1,6 @@
 """Tests common uses of the official Python client against a Roadstead cluster.
 
-Run as `journey.py [POD]` with KUBECONFIG set. POD's first container must have a shell. Each step prints its
+Run as `journey.py POD` with KUBECONFIG set. POD's first container must have a shell. Each step prints its
 name and duration. The run stops at the first result that differs from upstream's API server.
 
 Not here: full coverage of the server's rules. This checks how the client handles its responses.
@@ -393,8 +393,7 @@ def main():
         ("custom objects", lambda: custom_objects(api)),
         ("leader election", lambda: leader_election(api)),
     ]
-    if len(sys.argv) > 1:
-        steps.append(("exec and logs", lambda: execute(core, sys.argv[1])))
+    steps.append(("exec and logs", lambda: execute(core, sys.argv[1])))
     for name, step in steps:
         started = time.monotonic()
         try:

@@ -1,6 +1,6 @@
 """Tests lightkube and kopf against a Roadstead cluster. Both ignore a kubeconfig's `tls-server-name`.
 
-Run as `operators.py [POD]` with KUBECONFIG set. lightkube writes a custom object, and a kopf operator handles it.
+Run as `operators.py POD` with KUBECONFIG set. lightkube writes a custom object, and a kopf operator handles it.
 """
 
 import asyncio
@@ -71,10 +71,9 @@ def main():
     client.delete(Gadget, "one", namespace=NAMESPACE)
     deleted.wait()
     print("ok: the finalizer ran", flush=True)
-    if len(sys.argv) > 1:
-        log = list(client.log(sys.argv[1], namespace="default", tail_lines=1))
-        assert log == ["ready\n"], log
-        print("ok: logs", flush=True)
+    log = list(client.log(sys.argv[1], namespace="default", tail_lines=1))
+    assert log == ["ready\n"], log
+    print("ok: logs", flush=True)
     client.delete(CustomResourceDefinition, f"gadgets.{GROUP}")
     client.delete(Namespace, NAMESPACE)
     print("done", flush=True)

@@ -1,6 +1,6 @@
 """Tests every WebSocket subprotocol of exec, attach, port-forward, logs and watch with websocket-client.
 
-Run as `subprotocols.py [POD]` with KUBECONFIG set. POD's first container must have a shell, and echo on port 9000.
+Run as `subprotocols.py POD` with KUBECONFIG set. POD's first container must have a shell, and echo on port 9000.
 Expected values follow upstream's `wsstream` package.
 """
 

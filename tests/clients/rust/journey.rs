@@ -32,7 +32,7 @@ use tokio::task::JoinHandle;
 const NAMESPACE: &str = "rust";
 
 /// Runs all steps. `pod` names a pod whose first container has a shell.
-pub async fn run(kubeconfig: Kubeconfig, pod: Option<&str>) -> Result<()> {
+pub async fn run(kubeconfig: Kubeconfig, pod: &str) -> Result<()> {
     let config = Config::from_custom_kubeconfig(kubeconfig, &KubeConfigOptions::default()).await?;
     let client = Client::try_from(config)?;
     let namespaces: Api<Namespace> = Api::all(client.clone());
@@ -42,9 +42,7 @@ pub async fn run(kubeconfig: Kubeconfig, pod: Option<&str>) -> Result<()> {
     step("patches and apply", patches(&client)).await?;
     step("custom objects", custom_objects(&client)).await?;
     step("leader election", leader_election(&client)).await?;
-    if let Some(pod) = pod {
-        step("exec and logs", execute(&client, pod)).await?;
-    }
+    step("exec and logs", execute(&client, pod)).await?;
     namespaces.delete(NAMESPACE, &DeleteParams::default()).await?;
     Ok(())
 }

@@ -9,6 +9,7 @@ use crate::faults::clients::ClientLoad;
 use crate::faults::eventually;
 
 #[test]
+#[ignore = "needs root; run `cargo xtask test --system`"]
 fn a_failed_fsync_ends_the_cell_and_loses_nothing() -> Result<()> {
     with_cells(async |cells| {
         let mut load = ClientLoad::start(cells, 0).await?;

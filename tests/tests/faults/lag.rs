@@ -16,6 +16,7 @@ const BINDINGS: &str = "/apis/rbac.authorization.k8s.io/v1/clusterrolebindings";
 const SECRETS: &str = "/api/v1/namespaces/default/secrets";
 
 #[test]
+#[ignore = "needs root; run `cargo xtask test --system`"]
 fn a_follower_accepts_a_write_that_depends_on_the_previous_one() -> Result<()> {
     with_cells(async |cells| {
         let leader_cell = cells.leader().await?;
@@ -45,11 +46,13 @@ fn a_follower_accepts_a_write_that_depends_on_the_previous_one() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root; run `cargo xtask test --system`"]
 fn a_lagging_follower_refuses_a_user_whose_binding_was_deleted() -> Result<()> {
     with_cells(async |cells| check_revocation(cells, &format!("{BINDINGS}/eve"), 403).await)
 }
 
 #[test]
+#[ignore = "needs root; run `cargo xtask test --system`"]
 fn a_lagging_follower_refuses_the_token_of_a_deleted_account() -> Result<()> {
     with_cells(async |cells| check_revocation(cells, &format!("{ACCOUNTS}/eve"), 401).await)
 }

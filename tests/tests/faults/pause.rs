@@ -22,6 +22,7 @@ const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases
 const DESIRED_PODS: usize = 2_000;
 
 #[test]
+#[ignore = "needs root; run `cargo xtask test --system`"]
 fn a_leader_stopped_for_30_s_changes_nothing_it_no_longer_owns() -> Result<()> {
     with_cells(async |cells| {
         let mut load = ClientLoad::start(cells, 0).await?;

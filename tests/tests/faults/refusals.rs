@@ -18,6 +18,7 @@ use crate::faults::clients::{CONFIG_MAPS, ClientLoad};
 use crate::faults::eventually;
 
 #[test]
+#[ignore = "needs root; run `cargo xtask test --system`"]
 fn altered_frames_are_refused() -> Result<()> {
     with_cells(async |cells| {
         let mut load = ClientLoad::start(cells, 0).await?;
@@ -29,11 +30,13 @@ fn altered_frames_are_refused() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root; run `cargo xtask test --system`"]
 fn foreign_certificates_are_refused() -> Result<()> {
     with_a_failing_follower(foreign_certificates)
 }
 
 #[test]
+#[ignore = "needs root; run `cargo xtask test --system`"]
 fn a_log_in_an_unknown_format_is_refused() -> Result<()> {
     with_a_failing_follower(async |cells, victim| {
         cells.kill(victim)?;
@@ -56,6 +59,7 @@ fn with_a_failing_follower(fault: impl AsyncFnOnce(&mut TestCells, usize) -> Res
 }
 
 #[test]
+#[ignore = "needs root; run `cargo xtask test --system`"]
 fn a_replayed_join_is_refused() -> Result<()> {
     // The join message that the first rebuilt cell sends. Bytes: format, no sender, any recipient, join,
     // membership version 0.

@@ -50,6 +50,7 @@ const FAULTS: [FaultKind; 10] = [
 const SKEW_SECONDS: i64 = 90;
 
 #[test]
+#[ignore = "needs root; run `cargo xtask test --system`"]
 fn histories_are_linearizable_and_nothing_acknowledged_is_lost() -> Result<()> {
     let rounds = std::env::var("ROADSTEAD_FAULT_ROUNDS").map_or(Ok(FAULTS.len()), |rounds| rounds.parse())?;
     with_cells(async |cells| {

@@ -20,6 +20,7 @@ use crate::faults::{LONG_TIMEOUT, eventually};
 const SECRETS: &str = "/api/v1/namespaces/default/secrets";
 
 #[tokio::test]
+#[ignore = "needs root; run `cargo xtask test --system`"]
 async fn deleted_cluster_leaves_nothing_and_other_clusters_are_unchanged() -> Result<()> {
     let mut fleet = TestFleet::start(FleetOptions { cells: 3, demo: false, ..FleetOptions::default() })?;
     let client = fleet.client()?;

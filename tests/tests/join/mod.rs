@@ -33,6 +33,7 @@ const FAILURE_TIMEOUT: Duration = Duration::from_secs(40);
 const UNPRIVILEGED_UID: u32 = 65534;
 
 #[test]
+#[ignore = "needs root; run `cargo xtask test --system`"]
 fn second_machine_joins_or_gets_a_clear_error() -> Result<()> {
     ensure!(is_root(), "this test creates network namespaces and starts containers: run it as root");
     let fleet = TestFleet::start(FleetOptions { nodes: 1, ..FleetOptions::default() })?;
@@ -455,16 +456,17 @@ fn run_to_end(mut command: Command) -> Result<(bool, String)> {
     Ok((output.status.success(), String::from_utf8_lossy(&output.stderr).into_owned()))
 }
 
-/// Without root, a fleet has no nodes, but everything else works.
+/// Without root, a fleet has simulated nodes, and everything else works.
 #[test]
+#[ignore = "needs root; run `cargo xtask test --system`"]
 fn fleet_without_root_warns_and_serves() -> Result<()> {
     ensure!(is_root(), "this test switches to another user: run it as root");
     let fleet =
         TestFleet::start(FleetOptions { nodes: 1, user: Some(UNPRIVILEGED_UID), ..FleetOptions::default() })?;
     let output = fleet.startup_output.join("\n");
-    ensure!(output.contains("not root: no worker nodes"), "{output}");
+    ensure!(output.contains("nodes are simulated"), "{output}");
     let kubectl = fleet.kubectl();
     kubectl.ok("create configmap here --from-literal=a=b")?;
-    ensure!(kubectl.ok("get nodes -o name")?.is_empty());
+    ensure!(kubectl.ok("get nodes -l roadstead.dev/simulated -o name")?.trim() == "node/node-1");
     Ok(())
 }

@@ -31,6 +31,7 @@ const FILL_BYTES: &str = r#"
 const FILL_INODES: &str = r#"seq 3000 | xargs touch || [ "$(stat -f -c %d .)" = 0 ]"#;
 
 #[test]
+#[ignore = "slow; run `cargo xtask test --long`"]
 fn relayed_traffic_outlives_the_agent_and_the_dataplane_is_replaced_long() -> Result<()> {
     let (fleet, join, machine) = start_fleet("relayed")?;
     let kubectl = fleet.kubectl();
@@ -57,6 +58,7 @@ fn relayed_traffic_outlives_the_agent_and_the_dataplane_is_replaced_long() -> Re
 }
 
 #[test]
+#[ignore = "slow; run `cargo xtask test --long`"]
 fn an_agent_starts_on_a_full_disk_and_frees_it_long() -> Result<()> {
     let (fleet, join, machine) = start_fleet("small-disk")?;
     let kubectl = fleet.kubectl();

@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use crate::join::JoinCommand;
 
 #[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn token_is_verified_scoped_and_revocable() -> Result<()> {
     let fleet = TestFleet::start(FleetOptions::default())?;
     let secrets = || fleet.kubectl().ok("-n kube-system get secrets -o name");

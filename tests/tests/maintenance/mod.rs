@@ -36,6 +36,7 @@ const LIMITS: TimeLimits = TimeLimits { request: Duration::from_secs(5), downtim
 const MAX_REPORTED_VIOLATIONS: usize = 20;
 
 #[test]
+#[ignore = "needs root; run `cargo xtask test --system`"]
 fn planned_operations_disturb_no_client() -> Result<()> {
     use OperationKind::{Autoscale, BreakAgent, KillAgent, Reboot, Roll, RotateCa, UpdateAgent, Upgrade};
 
@@ -45,6 +46,7 @@ fn planned_operations_disturb_no_client() -> Result<()> {
 
 /// It runs alone, so it gets the exact limits.
 #[test]
+#[ignore = "slow; run `cargo xtask test --long`"]
 fn planned_operations_disturb_no_client_long() -> Result<()> {
     run(rand::random(), &KINDS.map(|(_, kind)| kind), 100, LIMITS)
 }

@@ -21,6 +21,15 @@ const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(25);
 const STATUS_TIMEOUT: Duration = Duration::from_secs(35);
 
 #[test]
+#[ignore = "needs root; run `cargo xtask test`"]
+fn a_real_pod_serves_logs_and_exec() -> Result<()> {
+    let fleet = TestFleet::start(FleetOptions { nodes: 1, ..FleetOptions::default() })?;
+    let kubectl = fleet.kubectl();
+    fleet.with_diagnostics(a_deployment_rolls_out(&kubectl).and_then(|()| logs_and_exec(&kubectl)))
+}
+
+#[test]
+#[ignore = "needs root; run `cargo xtask test --system`"]
 fn kubectl_runs_a_real_deployment_on_a_real_node() -> Result<()> {
     ensure!(is_root(), "this test creates network namespaces and starts containers: run it as root");
     let mut fleet = TestFleet::start(FleetOptions { nodes: 1, ..FleetOptions::default() })?;

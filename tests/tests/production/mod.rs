@@ -54,19 +54,21 @@ const EVENTS: [(&str, Event); 12] = [
 const LONG_EVENTS: [&str; 3] = ["bad-release", "old-dump", "lost-fleet"];
 
 #[test]
+#[ignore = "needs root; run `cargo xtask test --system`"]
 fn fleet_in_three_zones_survives_failures_upgrades_and_time() -> Result<()> {
     let events: Vec<_> = EVENTS.into_iter().filter(|(name, _)| !LONG_EVENTS.contains(name)).collect();
     run_on_new_fleet(|fleet| run_events(fleet, &events))
 }
 
 #[test]
+#[ignore = "slow; run `cargo xtask test --long`"]
 fn fleet_in_three_zones_survives_every_event_long() -> Result<()> {
     run_on_new_fleet(|fleet| run_events(fleet, &EVENTS))
 }
 
 /// Only a debug build can play a bad release, so that event is left out.
 #[test]
-#[ignore = "needs the packaged binary: run `cargo xtask test --dist`"]
+#[ignore = "needs the packaged binary; run `cargo xtask test --dist`"]
 fn packaged_fleet_survives_failures_upgrades_and_disasters() -> Result<()> {
     let events: Vec<_> = EVENTS.into_iter().filter(|(name, _)| *name != "bad-release").collect();
     run_on_new_fleet(|fleet| run_events(fleet, &events))

@@ -19,6 +19,7 @@ use crate::replicas::{
 const TIMEOUT: Duration = Duration::from_secs(90);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 async fn replicas_change_under_a_writer_and_a_watcher() -> Result<()> {
     let fleet = TestFleet::start(FleetOptions { cells: 5, demo: false, ..FleetOptions::default() })?;
     change_replicas(&fleet).await.with_context(|| fleet.logs())
@@ -109,6 +110,7 @@ async fn write_with_one_retry(api: ApiClient, load: Arc<LoadState>) -> Result<()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 async fn cluster_survives_a_wiped_cell_a_dead_cell_and_quorum_loss() -> Result<()> {
     let mut fleet = TestFleet::start(FleetOptions { cells: 4, demo: false, ..FleetOptions::default() })?;
     lose_cells(&mut fleet).await.with_context(|| fleet.logs())
@@ -243,6 +245,7 @@ async fn recover_quorum_on_a_running_cell(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 async fn leaders_leave_a_draining_cell_and_return_after_resume() -> Result<()> {
     let fleet = TestFleet::start(FleetOptions { cells: 3, demo: false, ..FleetOptions::default() })?;
     let (client, cluster) = create(&fleet, 3).await?;
@@ -271,6 +274,7 @@ async fn leaders_leave_a_draining_cell_and_return_after_resume() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 async fn deleting_a_cluster_on_a_lost_cell_lists_leftovers_in_the_receipt() -> Result<()> {
     let fleet = TestFleet::start(FleetOptions { cells: 2, demo: false, ..FleetOptions::default() })?;
     let (client, cluster) = create(&fleet, 1).await?;
@@ -307,6 +311,7 @@ async fn deleting_a_cluster_on_a_lost_cell_lists_leftovers_in_the_receipt() -> R
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 async fn deleted_cluster_survives_a_cell_drain_and_a_restart_and_is_recovered() -> Result<()> {
     let mut fleet = TestFleet::start(FleetOptions { cells: 4, demo: false, ..FleetOptions::default() })?;
     let outcome = delete_and_recover(&mut fleet).await;

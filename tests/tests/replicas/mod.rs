@@ -31,6 +31,7 @@ const FAILOVER_TIMEOUT: Duration = Duration::from_secs(4);
 const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 
 #[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn three_replicas_survive_the_loss_of_any_cell() -> Result<()> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     let fleet = TestFleet::start(FleetOptions { cells: CELLS, demo: false, ..FleetOptions::default() })?;
@@ -89,6 +90,7 @@ fn three_replicas_survive_the_loss_of_any_cell() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn three_replicas_need_three_cells() -> Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let fleet = TestFleet::start(FleetOptions { cells: 2, demo: false, ..FleetOptions::default() })?;
@@ -114,6 +116,7 @@ const POD: &str = r#"{"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "w
 /// A node has one tunnel, to one cell. It stays Ready and reachable through every replica, whichever cell is
 /// killed.
 #[test]
+#[ignore = "needs root; run `cargo xtask test --system`"]
 fn a_node_stays_ready_when_a_cell_dies() -> Result<()> {
     ensure!(is_root(), "this test creates network namespaces and starts containers: run it as root");
     let fleet = TestFleet::start(FleetOptions { cells: CELLS, nodes: 1, ..FleetOptions::default() })?;

@@ -8,6 +8,7 @@ use super::membership::{PausedCell, eventually, run, settled_cells};
 use super::{CONFIG_MAPS, config_map, create, direct_client, kubeconfig, names};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 async fn a_cluster_created_during_an_outage_gets_its_last_replica_later() -> Result<()> {
     let fleet = TestFleet::start(FleetOptions { cells: 3, demo: false, ..FleetOptions::default() })?;
     fleet.with_diagnostics(create_during_outage(&fleet).await)
@@ -43,13 +44,12 @@ async fn create_during_outage(fleet: &TestFleet) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root; run `cargo xtask test --system`"]
 async fn an_empty_cell_is_filled_unless_rebalancing_is_paused() -> Result<()> {
     // A cell receives replicas only if 20 % of its disk is free, so the fleet gets a file system of its own.
     let setup_script =
         "ip link set lo up && mount -t tmpfs -o size=4g disk /dev/shm && export TMPDIR=/dev/shm && ";
-    if dev_testkit::is_root()
-        && let Some(status) = dev_testkit::rerun_in_namespaces(&["--net"], setup_script)?
-    {
+    if let Some(status) = dev_testkit::rerun_in_namespaces(&["--net"], setup_script)? {
         ensure!(status.success(), "{status}");
         return Ok(());
     }
@@ -78,6 +78,7 @@ async fn fill_empty_cell(fleet: &TestFleet) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn a_finalized_format_refuses_the_previous_version() -> Result<()> {
     let mut fleet = TestFleet::start(FleetOptions { demo: false, ..FleetOptions::default() })?;
     let BuildVersion { version, min_format, max_format } = BuildVersion::current();

@@ -25,6 +25,7 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 const PUBLIC_PREFIX: &str = "fleet/shards/public/";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs an S3 server; run `cargo xtask test --system`"]
 async fn a_compromised_cell_reaches_only_its_own_shard() -> Result<()> {
     let bucket = VersionedBucket::start()?;
     bucket.run(&["check_policies"]).context("the S3 server does not enforce the policies")?;
@@ -137,6 +138,7 @@ async fn fleet_is_recovered(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; run `cargo xtask test --long`"]
 async fn replicated_clusters_survive_moves_and_rollbacks_long() -> Result<()> {
     let fleet = ShardedFleet::start(VersionedBucket::start()?).await?;
     fleet.with_logs(move_and_roll_back(&fleet).await)

@@ -23,6 +23,7 @@ const MAPS: &str = "/api/v1/namespaces/default/configmaps";
 static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| Runtime::new().expect("a runtime"));
 
 #[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn keys_migrate_to_a_kms_rotate_under_load_and_survive_an_outage() -> Result<()> {
     let mut fleet = TestFleet::start(FleetOptions::default())?;
     fleet.stop()?;
@@ -60,6 +61,7 @@ fn keys_migrate_to_a_kms_rotate_under_load_and_survive_an_outage() -> Result<()>
 }
 
 #[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn key_file_rotates_under_load_and_a_missing_key_is_reported() -> Result<()> {
     let mut fleet = TestFleet::start(FleetOptions::default())?;
     let kek_file = cell_dir(&fleet).join("key-encryption.key");
@@ -87,6 +89,7 @@ fn key_file_rotates_under_load_and_a_missing_key_is_reported() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn cell_without_clusters_picks_up_a_new_backup_key() -> Result<()> {
     let mut fleet = TestFleet::start(FleetOptions::default())?;
     run(&fleet, "cluster delete demo --purge --yes")?;
@@ -103,6 +106,7 @@ fn cell_without_clusters_picks_up_a_new_backup_key() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn history_stays_readable_after_backup_key_rotation() -> Result<()> {
     let mut fleet = TestFleet::start(FleetOptions::default())?;
     let created = create(&fleet, "early")?;
@@ -120,6 +124,7 @@ fn history_stays_readable_after_backup_key_rotation() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn all_replicas_get_new_data_keys_under_load() -> Result<()> {
     let fleet = TestFleet::start(FleetOptions { cells: 3, ..FleetOptions::default() })?;
     let id = demo_id(&fleet)?;
@@ -134,6 +139,7 @@ fn all_replicas_get_new_data_keys_under_load() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn over_its_quota_a_cluster_raises_an_alarm_and_still_reads_and_deletes() -> Result<()> {
     let mut fleet = TestFleet::start(FleetOptions::default())?;
     create(&fleet, "before")?;
@@ -177,6 +183,7 @@ fn over_its_quota_a_cluster_raises_an_alarm_and_still_reads_and_deletes() -> Res
 }
 
 #[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn a_namespace_with_a_job_is_deleted_under_a_lowered_quota() -> Result<()> {
     const JOBS: &str = "/apis/batch/v1/namespaces/going/jobs";
 
@@ -211,6 +218,7 @@ fn a_namespace_with_a_job_is_deleted_under_a_lowered_quota() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn inspecting_a_stopped_cell_changes_nothing() -> Result<()> {
     let mut fleet = TestFleet::start(FleetOptions::default())?;
     let dir = cell_dir(&fleet);

@@ -26,6 +26,7 @@ fn refuse(call: c_long, errno: i32) {
 }
 
 #[test]
+#[ignore = "needs Landlock; run `cargo xtask test`"]
 fn later_threads_reach_only_their_own_files_and_no_other_process() {
     let root = tempfile::tempdir().unwrap();
     let path = |name: &str| root.path().join(name);
@@ -83,6 +84,7 @@ fn later_threads_reach_only_their_own_files_and_no_other_process() {
 }
 
 #[test]
+#[ignore = "needs Landlock; run `cargo xtask test`"]
 fn only_a_kernel_without_a_feature_leaves_the_process_unconfined() {
     let cases: [(c_long, i32, Option<&[&str]>); 7] = [
         (libc::SYS_landlock_create_ruleset, libc::ENOSYS, Some(&["Landlock"])),

@@ -120,6 +120,7 @@ mod tests {
     /// This test needs its own process, which nextest provides. It installs the global subscriber, and while any scoped
     /// one exists, `tracing` ignores the spans that are created inside a subscriber's calls.
     #[tokio::test]
+    #[ignore = "needs a process of its own; run `cargo xtask test`"]
     async fn only_a_log_line_creates_the_span() {
         let (output, writer) = std::io::pipe().unwrap();
         let options =

@@ -469,11 +469,13 @@ fn usage() -> [usize; 3] {
 }
 
 #[tokio::test]
+#[ignore = "needs a process of its own; run `cargo xtask test`"]
 async fn failed_dials_and_copies_do_not_leak() {
     check_for_leaks(100).await;
 }
 
 #[tokio::test]
+#[ignore = "slow; run `cargo xtask test --long`"]
 async fn failed_dials_and_copies_do_not_leak_long() {
     check_for_leaks(1000).await;
 }

@@ -92,6 +92,7 @@ async fn provider(moto: &MotoServer) -> AwsProvider {
 }
 
 #[tokio::test]
+#[ignore = "needs moto; run `cargo xtask test --system`"]
 async fn passes_provider_conformance_suite() {
     let moto = MotoServer::start().await.unwrap();
     let mut harness = SuiteHarness::new(Arc::new(provider(&moto).await));
@@ -108,6 +109,7 @@ async fn passes_provider_conformance_suite() {
 }
 
 #[tokio::test]
+#[ignore = "needs moto; run `cargo xtask test --system`"]
 async fn a_stuck_attachment_is_reported_and_left_alone() {
     let moto = MotoServer::start().await.unwrap();
     let aws = provider(&moto).await;
@@ -131,6 +133,7 @@ async fn a_stuck_attachment_is_reported_and_left_alone() {
 }
 
 #[tokio::test]
+#[ignore = "needs moto; run `cargo xtask test --system`"]
 async fn instance_matches_its_spec() {
     let moto = MotoServer::start().await.unwrap();
     let aws = provider(&moto).await;
@@ -154,6 +157,7 @@ async fn instance_matches_its_spec() {
 }
 
 #[tokio::test]
+#[ignore = "needs moto; run `cargo xtask test --system`"]
 async fn load_balancer_matches_its_spec_and_is_updated_in_place() {
     let moto = MotoServer::start().await.unwrap();
     let aws = provider(&moto).await;
@@ -270,6 +274,7 @@ async fn static_addresses_and_certificates_are_applied(moto: &MotoServer) {
 /// Injects AWS failures and checks the resulting error. After any failure, retrying the call must result in
 /// exactly one machine or load balancer.
 #[tokio::test]
+#[ignore = "needs moto; run `cargo xtask test --system`"]
 async fn retries_after_aws_failures_create_no_duplicate_machine() {
     let moto = MotoServer::start().await.unwrap();
     let aws = provider(&moto).await;
@@ -307,11 +312,13 @@ async fn retries_after_aws_failures_create_no_duplicate_machine() {
 }
 
 #[tokio::test]
+#[ignore = "needs moto; run `cargo xtask test --system`"]
 async fn retries_after_aws_failures_create_no_duplicate_load_balancer() {
     create_load_balancers_despite(&[InjectedFault::DropResponse]).await;
 }
 
 #[tokio::test]
+#[ignore = "slow; run `cargo xtask test --long`"]
 async fn retries_after_aws_failures_create_no_duplicate_load_balancer_long() {
     let errors = [InjectedFault::error(400, "Throttling"), InjectedFault::error(503, "ServiceUnavailable")];
     create_load_balancers_despite(&errors).await;
@@ -355,6 +362,7 @@ async fn create_load_balancers_despite(faults: &[InjectedFault]) {
 }
 
 #[tokio::test]
+#[ignore = "needs moto; run `cargo xtask test --system`"]
 async fn retries_after_aws_failures_delete_the_whole_load_balancer() {
     let moto = MotoServer::start().await.unwrap();
     let aws = provider(&moto).await;
@@ -382,6 +390,7 @@ async fn assert_no_resources(moto: &MotoServer) {
 
 /// A zone without capacity together with a lost response can leave two instances with the same token.
 #[tokio::test]
+#[ignore = "needs moto; run `cargo xtask test --system`"]
 async fn duplicate_instance_is_terminated() {
     let moto = MotoServer::start().await.unwrap();
     let aws = provider(&moto).await;
@@ -403,6 +412,7 @@ async fn duplicate_instance_is_terminated() {
 }
 
 #[tokio::test]
+#[ignore = "needs moto; run `cargo xtask test --system`"]
 async fn the_configuration_is_checked_and_machine_types_are_read_at_startup() {
     let moto = MotoServer::start().await.unwrap();
     let mut config = moto.config();

@@ -28,6 +28,7 @@ fn config(data: &Path, pool: &str) -> LocalProviderConfig {
         any_port_if_taken: true,
         data_dir: data.to_owned(),
         bridge_of: None,
+        simulate_machines: false,
         gateway: "127.0.0.1:1".parse().unwrap(),
         machines_max: 4,
         machine_types: cloud_local::default_machine_types(),
@@ -417,6 +418,7 @@ async fn a_udp_session_leaves_a_removed_target() {
 
 /// The machines run a script instead of the node agent, but their namespaces and network are real.
 #[tokio::test]
+#[ignore = "needs root; run `cargo xtask test --system`"]
 async fn machines_pass_conformance_suite_and_leave_nothing() {
     assert!(is_root(), "this test creates network namespaces: run it as root");
     let data = tempfile::tempdir().unwrap();

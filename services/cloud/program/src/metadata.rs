@@ -59,10 +59,8 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "needs root; run `cargo xtask test --system`"]
     fn the_rules_keep_pods_from_the_metadata_service() {
-        if !dev_netlab::is_available() {
-            return;
-        }
         let cloud = NetnsHost::create();
         let machine = cloud.attach("machine", &[("10.0.0.4", "10.0.0.1")]);
         let pod = machine.attach("pod", &[("10.244.0.2", "10.244.0.1")]);

@@ -444,6 +444,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[ignore = "needs the binaries; run `cargo xtask test --system`"]
     async fn measures_a_small_fleet() {
         let binary =
             std::env::var_os("ROADSTEAD_BINARY").expect("ROADSTEAD_BINARY is set by `cargo xtask test`");

@@ -132,6 +132,7 @@ fn products_of_two_inputs_cost_no_more_than_their_sum() {
 
 /// Each case of a fixed sample is created and then gets one more operation.
 #[test]
+#[ignore = "slow; run `cargo xtask test --long`"]
 fn sample_of_fields_has_linear_cost() {
     let generated = cases::generate();
     let sample = [generated.collections, generated.strings].into_iter().flat_map(|mut cases| {

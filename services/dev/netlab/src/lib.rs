@@ -26,15 +26,6 @@ const NO_RESPONSE_TIMEOUT: Duration = Duration::from_millis(200);
 /// tracks.
 static NEXT_PORT: AtomicU16 = AtomicU16::new(20_000);
 
-/// Returns true if the process runs as root. Otherwise prints a notice that the test is skipped.
-pub fn is_available() -> bool {
-    let is_root = nix::unistd::geteuid().is_root();
-    if !is_root {
-        eprintln!("skipped: needs root");
-    }
-    is_root
-}
-
 /// Polls `condition` every 10 ms until it returns true. Panics with `description` after [`TEST_TIMEOUT`].
 #[track_caller]
 pub fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
@@ -52,7 +43,7 @@ impl NetnsHost {
     /// Creates a namespace that has only a loopback interface.
     pub fn create() -> NetnsHost {
         let thread = std::thread::spawn(|| {
-            unshare(CloneFlags::CLONE_NEWNET).unwrap();
+            unshare(CloneFlags::CLONE_NEWNET).expect("a network namespace needs root");
             for (key, value) in [
                 ("ipv4/ip_forward", "1"),
                 ("ipv4/conf/all/rp_filter", "2"),

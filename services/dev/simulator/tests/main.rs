@@ -16,6 +16,7 @@ fn the_invariants_hold_over_many_seeds() {
 }
 
 #[test]
+#[ignore = "slow; run `cargo xtask test --long`"]
 fn the_invariants_hold_over_many_seeds_long() {
     let counts = check_invariants(40);
     // Only some seeds choose the faults that lead to these events.
@@ -48,6 +49,7 @@ fn one_seed_gives_one_history_whether_or_not_it_is_traced() {
 }
 
 #[test]
+#[ignore = "slow; run `cargo xtask test --long`"]
 fn one_seed_gives_one_history_whether_or_not_it_is_traced_long() {
     check_determinism(4);
 }
@@ -87,6 +89,7 @@ fn detects_each_broken_rule_of_reads() {
 
 /// Only about one seed in twenty splits the network at the right moment of a change of voters.
 #[test]
+#[ignore = "slow; run `cargo xtask test --long`"]
 fn detects_each_broken_rule_of_reads_long() {
     check_broken_rule_is_detected("both-voter-sets");
 }

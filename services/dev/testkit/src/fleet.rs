@@ -24,6 +24,9 @@ use crate::{Kubeconfig, Kubectl, process};
 const READY_TIMEOUT: Duration = Duration::from_secs(180);
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// The change to a capability set for [`FleetOptions::unprivileged`], in the syntax of `setpriv`.
+const WITHOUT_NODE_CAPABILITIES: &str = "-sys_admin,-net_admin";
+
 /// Options for the `roadstead up` command of a test fleet. The default is one cell, no nodes and the demo
 /// cluster.
 #[derive(Debug, Clone)]
@@ -33,6 +36,8 @@ pub struct FleetOptions {
     pub demo: bool,
     /// The UID to run as. `None` keeps the current user.
     pub user: Option<u32>,
+    /// Runs `up` without `CAP_SYS_ADMIN` and `CAP_NET_ADMIN`, as in an ordinary container.
+    pub unprivileged: bool,
     /// The URL of the manager's database. `None` uses a SQLite file.
     pub database: Option<String>,
     /// The gateway's address. `None` uses a free local port.
@@ -52,6 +57,7 @@ impl Default for FleetOptions {
             nodes: 0,
             demo: true,
             user: None,
+            unprivileged: false,
             database: None,
             gateway: None,
             extra_args: Vec::new(),
@@ -127,11 +133,33 @@ impl TestFleet {
         self.options.env = env;
     }
 
+    /// Sets [`FleetOptions::user`] for the next start and for client commands.
+    pub fn run_as(&mut self, user: Option<u32>) {
+        self.options.user = user;
+    }
+
+    /// Sets [`FleetOptions::unprivileged`] for the next start.
+    pub fn set_unprivileged(&mut self, unprivileged: bool) {
+        self.options.unprivileged = unprivileged;
+    }
+
     /// Starts the fleet again after [`TestFleet::stop`] or [`TestFleet::kill`], with the same directory and
     /// ports.
     pub fn restart(&mut self) -> Result<()> {
         // If this process is killed, SIGTERM makes `up` shut down cleanly, as Ctrl-C does.
-        let mut command = process::command_with_death_signal(&self.binary, Signal::SIGTERM);
+        let mut command = if self.options.unprivileged && self.options.user.is_none() && is_root() {
+            let mut setpriv = process::command_with_death_signal("setpriv", Signal::SIGTERM);
+            setpriv.args([
+                "--bounding-set",
+                WITHOUT_NODE_CAPABILITIES,
+                "--inh-caps",
+                WITHOUT_NODE_CAPABILITIES,
+            ]);
+            setpriv.arg("--").arg(&self.binary);
+            setpriv
+        } else {
+            process::command_with_death_signal(&self.binary, Signal::SIGTERM)
+        };
         self.set_user(&mut command);
         command
             .args(["up", "--data"])

@@ -1,6 +1,6 @@
 //! Runs the real `terraform` with our provider, which is installed from a private filesystem mirror.
 //!
-//! The Terraform binary is `ROADSTEAD_TERRAFORM` (set by `cargo xtask test`), or else the one on `PATH`. The
+//! The Terraform binary is `ROADSTEAD_TERRAFORM` (set by `cargo xtask test --system`), or else the one on `PATH`. The
 //! provider is `ROADSTEAD_TERRAFORM_PROVIDER`, or else the one in the test's target directory.
 
 use std::collections::BTreeMap;
@@ -36,7 +36,7 @@ impl TerraformWorkspace {
     pub fn new(provider: &Path) -> Result<TerraformWorkspace> {
         ensure!(
             provider.exists(),
-            "{} is missing; run `cargo xtask test`, or build terraform-provider-roadstead first",
+            "{} is missing; run `cargo xtask test --system`, or build terraform-provider-roadstead first",
             provider.display()
         );
 
@@ -228,5 +228,5 @@ fn find_terraform() -> Result<PathBuf> {
     std::env::split_paths(&path)
         .map(|dir| dir.join("terraform"))
         .find(|file| file.is_file())
-        .context("terraform is missing: put it on PATH, or let `cargo xtask test` fetch it")
+        .context("terraform is missing: put it on PATH, or let `cargo xtask test --system` fetch it")
 }

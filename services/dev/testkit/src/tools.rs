@@ -16,7 +16,7 @@ pub fn tool_path(relative: &str) -> Result<PathBuf> {
         test.ancestors().nth(3).ok_or_else(|| anyhow!("no target directory above {}", test.display()))?;
     let path = target.join("tools").join(relative);
     if !path.exists() {
-        bail!("{} is missing; `cargo xtask test` installs it", path.display());
+        bail!("{} is missing; `cargo xtask packages` installs it", path.display());
     }
     Ok(path)
 }

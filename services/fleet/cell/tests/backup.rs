@@ -300,6 +300,7 @@ async fn create(api: &ApiClient, name: &str) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs an S3 server; run `cargo xtask test --system`"]
 async fn a_lost_cluster_returns_with_its_identity() {
     let fleet = BackupFleet::new(start_s3());
     let dir = tempfile::tempdir().unwrap();
@@ -375,6 +376,7 @@ async fn a_lost_cluster_returns_with_its_identity() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs an S3 server; run `cargo xtask test --system`"]
 async fn backups_follow_the_settings_and_an_outage_blocks_nothing() {
     let mut fleet = BackupFleet::new(start_s3());
     let dir = tempfile::tempdir().unwrap();
@@ -427,6 +429,7 @@ async fn backups_follow_the_settings_and_an_outage_blocks_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs an S3 server; run `cargo xtask test --system`"]
 async fn a_store_that_ignores_conditions_gets_no_backup() {
     let fleet = BackupFleet::new(S3Server::start_ignoring("If-Match").unwrap());
     let dir = tempfile::tempdir().unwrap();
@@ -442,6 +445,7 @@ async fn a_store_that_ignores_conditions_gets_no_backup() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs an S3 server; run `cargo xtask test --system`"]
 async fn a_fork_is_filled_only_once() {
     let mut fleet = BackupFleet::new(start_s3());
     let dir = tempfile::tempdir().unwrap();
@@ -469,6 +473,7 @@ async fn a_fork_is_filled_only_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs an S3 server; run `cargo xtask test --system`"]
 async fn deleting_or_purging_a_cluster_cancels_its_restore() {
     let fleet = BackupFleet::new(start_s3());
     let dir = tempfile::tempdir().unwrap();
@@ -511,6 +516,7 @@ async fn deleting_or_purging_a_cluster_cancels_its_restore() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs an S3 server; run `cargo xtask test --system`"]
 async fn a_full_bucket_refuses_restores_and_blocks_nothing_else() {
     let fleet = BackupFleet::new(start_s3());
     let dir = tempfile::tempdir().unwrap();
@@ -545,6 +551,7 @@ async fn a_full_bucket_refuses_restores_and_blocks_nothing_else() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs an S3 server; run `cargo xtask test --system`"]
 async fn a_relayed_cell_backs_up_and_reads_without_credentials() {
     let fleet = BackupFleet::new(start_s3());
     let dir = tempfile::tempdir().unwrap();
@@ -577,6 +584,7 @@ async fn a_relayed_cell_backs_up_and_reads_without_credentials() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs an S3 server; run `cargo xtask test --system`"]
 async fn a_dedicated_cell_backs_up_one_cluster_without_the_fleets_key() {
     let mut fleet = BackupFleet::new(start_s3());
     let dir = tempfile::tempdir().unwrap();
@@ -629,6 +637,7 @@ async fn a_dedicated_cell_backs_up_one_cluster_without_the_fleets_key() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs an S3 server; run `cargo xtask test --system`"]
 async fn a_follower_keeps_the_backup_key_until_the_cluster_leaves() {
     let fleet = BackupFleet::new(start_s3());
     let dir = tempfile::tempdir().unwrap();

@@ -335,6 +335,7 @@ async fn drain_closes_the_remaining_connections_at_its_timeout() {
 
 /// The target is 20 KiB per connection for the whole process. This process also holds both other ends.
 #[tokio::test]
+#[ignore = "needs a process of its own; run `cargo xtask test`"]
 async fn idle_connections_hold_no_buffers() {
     const CONNECTIONS: usize = 200;
     const MAX_KIB_PER_CONNECTION: usize = 12;

@@ -212,6 +212,7 @@ mod tests {
     use crate::DatabaseUrl;
 
     #[tokio::test]
+    #[ignore = "needs PostgreSQL; run `cargo xtask test --system`"]
     async fn old_dump_is_refused_before_anything_is_loaded() {
         let mut writer = GzEncoder::new(Vec::new(), Compression::fast());
         let columns = ["created_ms", "id", "name"].map(str::to_owned).to_vec();

@@ -447,6 +447,7 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "needs PostgreSQL; run `cargo xtask test --system`"]
     async fn old_postgres_database_is_refused_and_left_untouched() {
         let mut postgres = dev_testkit::TestPostgres::start().unwrap();
         let url = postgres.database().unwrap();

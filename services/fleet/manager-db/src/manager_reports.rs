@@ -45,6 +45,7 @@ mod tests {
     use crate::{DatabaseUrl, dump};
 
     #[tokio::test]
+    #[ignore = "needs PostgreSQL; run `cargo xtask test --system`"]
     async fn database_and_dump_from_before_this_table_are_usable() {
         let dir = tempfile::tempdir().unwrap();
         let mut postgres = dev_testkit::TestPostgres::start().unwrap();

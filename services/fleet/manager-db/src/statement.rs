@@ -399,6 +399,7 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "needs PostgreSQL; run `cargo xtask test --system`"]
     async fn canceled_begin_leaves_no_open_transaction_in_the_pool() {
         let mut postgres = dev_testkit::TestPostgres::start().unwrap();
         let url = postgres.database().unwrap();

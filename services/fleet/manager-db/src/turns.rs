@@ -202,6 +202,7 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "needs PostgreSQL; run `cargo xtask test --system`"]
     async fn tenants_take_turns_on_postgres() {
         let mut postgres = dev_testkit::TestPostgres::start().unwrap();
         let db = ManagerDb::open(&postgres.database().unwrap().parse().unwrap()).await.unwrap();

@@ -252,8 +252,9 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root; run `cargo xtask test --system`"]
     fn a_missing_feature_is_named_in_one_line() {
-        let Some(host) = dev_netlab::is_available().then(dev_netlab::NetnsHost::create) else { return };
+        let host = dev_netlab::NetnsHost::create();
         let features = [FEATURES[0], ("CONFIG_ABSENT", "add rule inet probe rules jump absent"), FEATURES[1]];
         let message = host.block_on(require_features(&features)).unwrap_err().to_string();
         assert!(

@@ -1,5 +1,4 @@
-//! Tests namespace isolation. The test runs itself again in new namespaces. Without root it prints a notice
-//! and is skipped.
+//! Tests namespace isolation. The test runs itself again in new namespaces.
 
 use std::process::Command;
 
@@ -8,20 +7,17 @@ use node_network::node;
 const INSIDE: &str = "ROADSTEAD_TEST_INSIDE";
 
 #[tokio::test]
+#[ignore = "needs root; run `cargo xtask test --system`"]
 async fn a_node_hides_nothing_from_the_machine_and_the_machine_nothing_it_needs() {
     if let Some(cache) = std::env::var_os(INSIDE) {
         return inside(cache.as_ref()).await;
-    }
-    if !rustix::process::geteuid().is_root() {
-        eprintln!("skipped: needs root");
-        return;
     }
     let cache = tempfile::tempdir().unwrap();
     let name = "isolate::a_node_hides_nothing_from_the_machine_and_the_machine_nothing_it_needs";
     let output = Command::new("unshare")
         .args(["--mount", "--uts", "--net", "--propagation", "private", "--"])
         .arg(std::env::current_exe().unwrap())
-        .args(["--exact", name, "--nocapture"])
+        .args(["--exact", name, "--include-ignored", "--nocapture"])
         .env(INSIDE, cache.path())
         .output()
         .unwrap();

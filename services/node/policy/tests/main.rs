@@ -1,4 +1,4 @@
-//! Sends real packets through the kernel. Without root, the tests print a notice and are skipped.
+//! Sends real packets through the kernel.
 //!
 //! `a` and `b` (namespace x) and `c` (namespace y) are pods on this node. `r` (namespace y) is a pod on
 //! another node, and `o` is not a pod. Each pod has the label `pod=<name>` and names port 80 `web`, except
@@ -8,7 +8,7 @@ use std::collections::HashSet;
 use std::net::{IpAddr, UdpSocket};
 use std::time::Duration;
 
-use dev_netlab::{NetnsHost, TEST_TIMEOUT, is_available};
+use dev_netlab::{NetnsHost, TEST_TIMEOUT};
 use k8s_openapi::api::core::v1::Pod;
 use node_policy::PolicyEnforcer;
 use node_policy::admin::{AdminPolicy, NodeInfo};
@@ -31,8 +31,8 @@ struct PolicyLab {
 }
 
 impl PolicyLab {
-    fn start() -> Option<PolicyLab> {
-        let node = is_available().then(NetnsHost::create)?;
+    fn start() -> PolicyLab {
+        let node = NetnsHost::create();
         let hosts = HOSTS.map(|(name, v4, v6)| {
             let host = node.attach(&format!("veth-{name}"), &[(v4, "10.244.1.1"), (v6, "fd00:1::1")]);
             host.serve(name, 80);
@@ -65,7 +65,7 @@ impl PolicyLab {
             cluster.groups.set(key("", "forged"), group("x", 4));
         });
 
-        Some(lab)
+        lab
     }
 
     fn update<T>(&self, change: impl FnOnce(&mut PolicyInputs) -> T) {
@@ -188,8 +188,9 @@ fn deny(types: &[&str]) -> Value {
 }
 
 #[test]
+#[ignore = "needs root; run `cargo xtask test --system`"]
 fn policies_allow_only_matching_traffic() {
-    let Some(lab) = PolicyLab::start() else { return };
+    let lab = PolicyLab::start();
     let from = |peers: Value| to_a(json!({"from": peers}));
     let ports = |ports: Value| to_a(json!({"ports": ports}));
     let expression = |operator: &str, values: &[&str]| {
@@ -259,8 +260,9 @@ fn policies_allow_only_matching_traffic() {
 }
 
 #[test]
+#[ignore = "needs root; run `cargo xtask test --system`"]
 fn unknown_pod_is_blocked_and_reused_address_inherits_nothing() {
-    let Some(lab) = PolicyLab::start() else { return };
+    let lab = PolicyLab::start();
     lab.set_policies(&[to_a(
         json!({"from": [{"podSelector": label("pod", "b")}, {"namespaceSelector": label("ns", "z")}]}),
     )]);
@@ -295,8 +297,9 @@ fn unknown_pod_is_blocked_and_reused_address_inherits_nothing() {
 }
 
 #[test]
+#[ignore = "needs root; run `cargo xtask test --system`"]
 fn services_and_spoofed_addresses_do_not_bypass_policies() {
-    let Some(lab) = PolicyLab::start() else { return };
+    let lab = PolicyLab::start();
     let [a, b, c, ..] = &lab.hosts;
     lab.node.sh("nft 'add table ip service; add chain ip service to { type nat hook prerouting priority dstnat; }
         add chain ip service from { type nat hook postrouting priority srcnat; }
@@ -319,8 +322,9 @@ fn services_and_spoofed_addresses_do_not_bypass_policies() {
 }
 
 #[test]
+#[ignore = "needs root; run `cargo xtask test --system`"]
 fn node_dns_is_subject_to_policies_for_kube_dns_pods() {
-    let Some(lab) = PolicyLab::start() else { return };
+    let lab = PolicyLab::start();
     lab.node.serve("node", 10053);
 
     let ports = json!([{"name": "dns", "containerPort": 53, "protocol": "UDP"}]);
@@ -366,8 +370,9 @@ fn admin_policy_for_a(priority: Option<u32>, direction: &str, rules: &[(&str, &V
 }
 
 #[test]
+#[ignore = "needs root; run `cargo xtask test --system`"]
 fn admin_policies_apply_first_and_baseline_last() {
-    let Some(lab) = PolicyLab::start() else { return };
+    let lab = PolicyLab::start();
     let all_namespaces = &json!({"namespaces": {}});
     let in_y = &json!({"namespaces": label("ns", "y")});
     let b = &pods("b");
@@ -436,8 +441,9 @@ fn admin_policies_apply_first_and_baseline_last() {
 }
 
 #[test]
+#[ignore = "needs root; run `cargo xtask test --system`"]
 fn admin_policy_can_block_pod_from_its_own_node() {
-    let Some(lab) = PolicyLab::start() else { return };
+    let lab = PolicyLab::start();
     lab.node.serve("node", 10053);
 
     let identity =

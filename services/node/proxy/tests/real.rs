@@ -1,9 +1,8 @@
-//! Sends real packets through the kernel between a node, two pods and an external host. Without root the
-//! tests print a notice and are skipped.
+//! Sends real packets through the kernel between a node, two pods and an external host.
 
 use std::collections::{BTreeSet, HashSet};
 
-use dev_netlab::{NetnsHost, TEST_TIMEOUT, is_available, wait_until};
+use dev_netlab::{NetnsHost, TEST_TIMEOUT, wait_until};
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use node_proxy::model::Protocol;
@@ -24,8 +23,8 @@ struct ProxyLab {
 }
 
 impl ProxyLab {
-    fn start() -> Option<ProxyLab> {
-        let node = is_available().then(NetnsHost::create)?;
+    fn start() -> ProxyLab {
+        let node = NetnsHost::create();
         let a = node.attach("veth0", &[(A, "10.244.1.1"), ("fd00:1::2", "fd00:1::1")]);
         let b = node.attach("veth1", &[(B, "10.244.1.1"), ("fd00:1::3", "fd00:1::1")]);
         let outside = node.attach("eth0", &[("192.0.2.9", "192.0.2.1")]);
@@ -39,7 +38,7 @@ impl ProxyLab {
         lab.proxy.mark_services_synced(&HashSet::new());
         lab.proxy.mark_slices_synced(&HashSet::new());
         lab.wait_synced();
-        Some(lab)
+        lab
     }
 
     fn restart(&mut self) {
@@ -136,8 +135,9 @@ fn reached_endpoints(from: &NetnsHost, to: &str) -> String {
 }
 
 #[test]
+#[ignore = "needs root; run `cargo xtask test --system`"]
 fn every_kind_of_address_leads_to_an_endpoint_or_is_refused() {
-    let Some(lab) = ProxyLab::start() else { return };
+    let lab = ProxyLab::start();
     let ProxyLab { node, a, b, outside, .. } = &lab;
     lab.apply_web(json!({}), &[local_endpoint(A), local_endpoint("fd00:1::2")]);
     for (from, to, expected) in [
@@ -184,8 +184,9 @@ fn every_kind_of_address_leads_to_an_endpoint_or_is_refused() {
 }
 
 #[test]
+#[ignore = "needs root; run `cargo xtask test --system`"]
 fn traffic_policies_ranges_and_hints_choose_the_endpoints() {
-    let Some(lab) = ProxyLab::start() else { return };
+    let lab = ProxyLab::start();
     let ProxyLab { a, b, outside, .. } = &lab;
     let local = || json!({"externalTrafficPolicy": "Local", "healthCheckNodePort": 30999});
     let terminating = || {
@@ -240,8 +241,9 @@ fn traffic_policies_ranges_and_hints_choose_the_endpoints() {
 }
 
 #[test]
+#[ignore = "needs root; run `cargo xtask test --system`"]
 fn session_affinity_holds_while_the_endpoint_exists() {
-    let Some(lab) = ProxyLab::start() else { return };
+    let lab = ProxyLab::start();
     let both = [local_endpoint(A), local_endpoint(B)];
     let only_a = [local_endpoint(A)];
     let only_b = [local_endpoint(B)];
@@ -255,8 +257,9 @@ fn session_affinity_holds_while_the_endpoint_exists() {
 }
 
 #[test]
+#[ignore = "needs root; run `cargo xtask test --system`"]
 fn session_affinity_survives_restarts() {
-    let Some(mut lab) = ProxyLab::start() else { return };
+    let mut lab = ProxyLab::start();
     let spec = json!({"sessionAffinity": "ClientIP"});
     lab.apply_web(spec.clone(), &[local_endpoint(B)]);
     assert_eq!(reached_endpoints(&lab.outside, WEB), "b");
@@ -273,8 +276,9 @@ fn session_affinity_survives_restarts() {
 }
 
 #[test]
+#[ignore = "needs root; run `cargo xtask test --system`"]
 fn udp_flows_follow_endpoint_changes_across_a_restart() {
-    let Some(mut lab) = ProxyLab::start() else { return };
+    let mut lab = ProxyLab::start();
     let flows = ["udp 10.96.0.50:53 from 4000", "udp 192.0.2.1:30053 from 4001"];
     // This flow is tracked without translation, because the Service does not exist yet.
     lab.outside.expect(flows[1], "refused");
@@ -296,8 +300,9 @@ fn udp_flows_follow_endpoint_changes_across_a_restart() {
 }
 
 #[test]
+#[ignore = "needs root; run `cargo xtask test --system`"]
 fn coexists_with_another_proxy_and_restores_a_flushed_table() {
-    let Some(lab) = ProxyLab::start() else { return };
+    let lab = ProxyLab::start();
     // Use the same hook and priority as kube-proxy.
     lab.node
         .sh("nft 'add table ip other; add chain ip other nat { type nat hook prerouting priority dstnat; }
@@ -313,8 +318,9 @@ fn coexists_with_another_proxy_and_restores_a_flushed_table() {
 }
 
 #[test]
+#[ignore = "needs root; run `cargo xtask test --system`"]
 fn only_local_services_remain_while_another_proxy_runs() {
-    let Some(lab) = ProxyLab::start() else { return };
+    let lab = ProxyLab::start();
     lab.apply_web(json!({}), &[local_endpoint(A)]);
     let address = "10.96.0.2".parse().unwrap();
     let listener = "192.0.2.1:7443".parse().unwrap();

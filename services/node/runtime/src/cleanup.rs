@@ -258,14 +258,11 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root; run `cargo xtask test --system`"]
     fn processes_of_other_users_and_of_pods_cannot_pose_as_containerd() {
         use std::io::Read;
         use std::process::{Command, Stdio};
 
-        if !nix::unistd::geteuid().is_root() {
-            println!("skipped: changing the user needs root");
-            return;
-        }
         let dir = tempfile::tempdir().unwrap();
         let socket = dir.path().join("containerd.sock");
         let config = dir.path().join("config.toml");

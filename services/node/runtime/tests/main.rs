@@ -76,11 +76,8 @@ fn container() -> ContainerConfig {
 }
 
 #[test]
+#[ignore = "needs root; run `cargo xtask test --system`"]
 fn a_container_lives_and_dies_on_a_real_containerd() {
-    if !nix::unistd::geteuid().is_root() {
-        println!("skipped: containerd needs root");
-        return;
-    }
     match rerun_in_namespaces(&[], "").expect("setpriv and unshare are part of util-linux") {
         Some(status) => assert!(status.success()),
         None => {

@@ -1,4 +1,4 @@
-//! Tests of `node-underlay` against the real kernel. Without root they print a notice and are skipped.
+//! Tests of `node-underlay` against the real kernel.
 
 mod pods;
 mod relay;

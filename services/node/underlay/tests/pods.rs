@@ -4,7 +4,7 @@ use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream, UdpSocket};
 use std::time::{Duration, Instant};
 
-use dev_netlab::{NetnsHost, TEST_TIMEOUT, is_available, wait_until};
+use dev_netlab::{NetnsHost, TEST_TIMEOUT, wait_until};
 use node_network::cni::{self, CniConfig};
 use node_network::host_ports::HostPortRestorer;
 use node_underlay::{PeerNode, Peers, Underlay, UnderlayMode};
@@ -20,8 +20,8 @@ struct TestNode {
 }
 
 /// Creates two nodes in the subnets `192.0.<n>.0/24`, and a host that is their switch and router.
-fn node_pair(subnets: [u8; 2], mode: UnderlayMode) -> Option<(NetnsHost, [TestNode; 2])> {
-    let network = is_available().then(NetnsHost::create)?;
+fn node_pair(subnets: [u8; 2], mode: UnderlayMode) -> (NetnsHost, [TestNode; 2]) {
+    let network = NetnsHost::create();
     network.sh("ip link add lan address 02:00:00:00:00:01 up type bridge; ip addr add 192.0.2.254/24 dev lan; ip addr add 192.0.3.254/24 dev lan");
     network.serve("outside", 80);
     let peer = |number: usize| PeerNode {
@@ -49,7 +49,7 @@ fn node_pair(subnets: [u8; 2], mode: UnderlayMode) -> Option<(NetnsHost, [TestNo
         node.apply();
         node
     });
-    Some((network, nodes))
+    (network, nodes)
 }
 
 fn underlay(host: &NetnsHost, as_peer: &PeerNode, mode: UnderlayMode) -> Underlay {
@@ -132,8 +132,9 @@ fn transfer(from: &NetnsHost, to: &NetnsHost, address: &str, bytes: usize) -> Du
 }
 
 #[test]
+#[ignore = "needs root; run `cargo xtask test --system`"]
 fn dual_stack_pods_connect_across_a_router_and_are_cleaned_up() {
-    let Some((_network, [mut node_a, node_b])) = node_pair([2, 3], UnderlayMode::Auto) else { return };
+    let (_network, [mut node_a, node_b]) = node_pair([2, 3], UnderlayMode::Auto);
     node_a.cni("ADD", &Value::Null);
     node_b.cni("ADD", &Value::Null);
     assert!(node_a.pod.sh("ip link show eth0").contains("mtu 1350"));
@@ -163,8 +164,9 @@ fn dual_stack_pods_connect_across_a_router_and_are_cleaned_up() {
 }
 
 #[test]
+#[ignore = "needs root; run `cargo xtask test --system`"]
 fn only_nodes_reach_the_vxlan_port() {
-    let Some((network, [node_a, node_b])) = node_pair([2, 2], UnderlayMode::Vxlan) else { return };
+    let (network, [node_a, node_b]) = node_pair([2, 2], UnderlayMode::Vxlan);
     let pod = node_a.host.attach("veth0", &[("10.244.1.2", "10.244.1.1")]);
     // Replace the VXLAN device with a socket, to observe which packets reach the port.
     node_b.host.sh("ip link delete roadstead-vx");
@@ -188,8 +190,9 @@ fn only_nodes_reach_the_vxlan_port() {
 }
 
 #[test]
+#[ignore = "needs root; run `cargo xtask test --system`"]
 fn falls_back_to_vxlan_or_reports_the_peer_when_pod_packets_are_dropped() {
-    let Some((_network, [mut node_a, mut node_b])) = node_pair([2, 2], UnderlayMode::Auto) else { return };
+    let (_network, [mut node_a, mut node_b]) = node_pair([2, 2], UnderlayMode::Auto);
     let route = |node: &TestNode| node.host.sh("ip route show 10.244.2.0/24");
     let short_timeout = Duration::from_millis(20);
     assert!(node_a.probe(TEST_TIMEOUT) && route(&node_a).contains("via 192.0.2.2"));
@@ -222,8 +225,9 @@ fn falls_back_to_vxlan_or_reports_the_peer_when_pod_packets_are_dropped() {
 }
 
 #[test]
+#[ignore = "needs root; run `cargo xtask test --system`"]
 fn host_ports_and_bandwidth_limits_are_added_and_removed_with_the_pod() {
-    let Some((network, [mut node_a, node_b])) = node_pair([2, 2], UnderlayMode::Routes) else { return };
+    let (network, [mut node_a, node_b]) = node_pair([2, 2], UnderlayMode::Routes);
     node_a.as_peer.pod_cidrs.truncate(1);
     node_a.host.sh("ip addr add 192.0.2.11/24 dev eth0");
 
@@ -260,8 +264,9 @@ fn host_ports_and_bandwidth_limits_are_added_and_removed_with_the_pod() {
 }
 
 #[test]
+#[ignore = "needs root; run `cargo xtask test --system`"]
 fn forwarding_and_host_ports_are_restored_after_other_programs_changed_them() {
-    let Some((network, [mut node, _])) = node_pair([2, 2], UnderlayMode::Routes) else { return };
+    let (network, [mut node, _]) = node_pair([2, 2], UnderlayMode::Routes);
     let mapping = json!({"HostPort": 8000, "ContainerPort": 80, "Protocol": "tcp", "HostIP": ""});
     node.as_peer.pod_cidrs.truncate(1);
     node.cni("ADD", &json!({ "portMappings": [mapping] }));
@@ -288,8 +293,9 @@ fn forwarding_and_host_ports_are_restored_after_other_programs_changed_them() {
 }
 
 #[test]
+#[ignore = "needs root; run `cargo xtask test --system`"]
 fn unavailable_vxlan_is_an_error_except_in_auto_mode() {
-    let Some(host) = is_available().then(NetnsHost::create) else { return };
+    let host = NetnsHost::create();
     let _port_holder = host.enter(|| UdpSocket::bind("0.0.0.0:4789")).unwrap();
     let create_underlay =
         |mode| host.block_on(Underlay::new([127, 0, 0, 1].into(), mode, "10.244.0.0/16".parse().unwrap()));
@@ -302,8 +308,9 @@ fn unavailable_vxlan_is_an_error_except_in_auto_mode() {
 }
 
 #[test]
+#[ignore = "needs root; run `cargo xtask test --system`"]
 fn pods_and_neighbors_cannot_spoof_a_pod_address() {
-    let Some((network, [node_a, node_b])) = node_pair([2, 3], UnderlayMode::Auto) else { return };
+    let (network, [node_a, node_b]) = node_pair([2, 3], UnderlayMode::Auto);
     let pod = node_a.host.attach("veth0", &[("10.244.1.2", "10.244.1.1")]);
     let victim = node_b.host.attach("veth0", &[("10.244.2.2", "10.244.2.1")]);
     let _neighbor = node_b.host.attach("veth1", &[("10.244.2.3", "10.244.2.1")]);
@@ -326,9 +333,10 @@ fn pods_and_neighbors_cannot_spoof_a_pod_address() {
 }
 
 #[test]
+#[ignore = "needs root; run `cargo xtask test --system`"]
 fn measures_the_mtu_of_a_path_that_drops_large_packets() {
     for (mode, mtu) in [(UnderlayMode::Vxlan, "mtu 1290"), (UnderlayMode::Routes, "mtu 1340")] {
-        let Some((network, [mut node_a, node_b])) = node_pair([2, 2], mode) else { return };
+        let (network, [mut node_a, node_b]) = node_pair([2, 2], mode);
         node_a.cni("ADD", &Value::Null);
         node_b.cni("ADD", &Value::Null);
         // Disable GSO, because unsegmented packets pass any virtual link regardless of its MTU.

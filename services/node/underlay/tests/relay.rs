@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use dev_netlab::{NetnsHost, is_available, wait_until};
+use dev_netlab::{NetnsHost, wait_until};
 use node_underlay::{NodeKeys, PeerNode, Peers, RelayControl, RelayServer, Underlay, UnderlayMode};
 use parking_lot::Mutex;
 use tokio::runtime::Runtime;
@@ -73,8 +73,8 @@ async fn connect(control: RelayControl, relay: Arc<Mutex<RelayServer>>, dataplan
 
 impl NatLab {
     /// Starts all nodes, of which the last is cut off.
-    fn start(is_encrypted: bool) -> Option<NatLab> {
-        let internet = is_available().then(NetnsHost::create)?;
+    fn start(is_encrypted: bool) -> NatLab {
+        let internet = NetnsHost::create();
         let mut nodes = Vec::new();
         let mut routers = Vec::new();
         internet.sh("nft 'add table ip lab; add chain ip lab cut { type filter hook forward priority 0; }'");
@@ -106,7 +106,7 @@ impl NatLab {
         for number in 0..NAMES.len() {
             lab.start_agent(number);
         }
-        Some(lab)
+        lab
     }
 
     /// Returns the number of rounds of probes that the agent has run.
@@ -144,8 +144,9 @@ impl NatLab {
 }
 
 #[test]
+#[ignore = "needs root; run `cargo xtask test --system`"]
 fn nodes_behind_nats_connect_through_a_relay_that_outlives_their_agents_and_fails_over() {
-    let Some(mut lab) = NatLab::start(false) else { return };
+    let mut lab = NatLab::start(false);
     lab.nodes[0].expect_eventually("10.244.1.0:80", "two 10.244.0.0");
     lab.nodes[2].expect_eventually("10.244.0.0:80", "one 10.244.2.0");
 
@@ -177,8 +178,9 @@ fn nodes_behind_nats_connect_through_a_relay_that_outlives_their_agents_and_fail
 }
 
 #[test]
+#[ignore = "needs root; run `cargo xtask test --system`"]
 fn encrypted_nodes_use_wireguard_or_nothing() {
-    let Some(lab) = NatLab::start(true) else { return };
+    let lab = NatLab::start(true);
     let has_wireguard = lab.internet.sh("ip link add wg0 type wireguard && echo yes || true").contains("yes");
     let expected = if has_wireguard { "10.244.1.0/24 dev roadstead-wg" } else { "unreachable 10.244.1.0/24" };
     wait_until(expected, || lab.nodes[0].sh("ip route").contains(expected));

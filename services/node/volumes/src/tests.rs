@@ -91,12 +91,8 @@ fn listing(dir: &Path) -> Vec<String> {
 }
 
 #[tokio::test]
+#[ignore = "needs root; run `cargo xtask test --system`"]
 async fn volumes_contain_the_requested_files() {
-    if !nix::unistd::geteuid().is_root() {
-        println!("skipped: mounting needs root");
-        return;
-    }
-
     let token = json!({ "projected": { "sources": [
         { "serviceAccountToken": { "path": "token", "expirationSeconds": 1200 } },
         { "configMap": { "name": "words", "items": [{ "key": "other", "path": "o" }] } },
@@ -231,12 +227,8 @@ async fn file_system_claim_is_not_set_up_for_a_device() {
 }
 
 #[tokio::test]
+#[ignore = "needs root; run `cargo xtask test --system`"]
 async fn content_is_updated_and_sub_path_is_remounted() {
-    if !nix::unistd::geteuid().is_root() {
-        println!("skipped: mounting needs root");
-        return;
-    }
-
     let root = tempfile::tempdir().unwrap();
     let volumes = VolumeManager::new(root.path());
     let pod = pod(json!({ "configMap": { "name": "words" } }), json!({}));

@@ -295,11 +295,8 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root; run `cargo xtask test --system`"]
     fn nothing_is_removed_or_counted_through_a_mount() {
-        if !nix::unistd::geteuid().is_root() {
-            println!("skipped: mounting needs root");
-            return;
-        }
         let dir = tempfile::tempdir().unwrap();
         let [pod, point, disk] = ["pod", "pod/mount", "disk"].map(|name| dir.path().join(name));
         fs::create_dir_all(&point).unwrap();

@@ -53,6 +53,7 @@ fn suite_on_a_directory() {
 }
 
 #[test]
+#[ignore = "needs an S3 server; run `cargo xtask test --system`"]
 fn suite_on_s3() {
     let s3 = start_s3();
     let runtime = Runtime::new().unwrap();
@@ -693,6 +694,7 @@ fn prune_returns_the_next_expiry() {
 }
 
 #[test]
+#[ignore = "needs an S3 server; run `cargo xtask test --system`"]
 fn a_bucket_is_used_sparingly_and_is_never_absent_when_it_is_unreachable() {
     let mut s3 = start_s3();
     let runtime = Runtime::new().unwrap();
@@ -735,6 +737,7 @@ fn a_bucket_is_used_sparingly_and_is_never_absent_when_it_is_unreachable() {
 }
 
 #[test]
+#[ignore = "needs an S3 server; run `cargo xtask test --system`"]
 fn a_bucket_that_ignores_a_condition_is_refused() {
     for header in ["If-Match", "If-None-Match"] {
         let s3 = S3Server::start_ignoring(header).unwrap();

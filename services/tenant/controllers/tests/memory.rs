@@ -13,6 +13,7 @@ fn resident() -> Option<u64> {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "needs a process of its own; run `cargo xtask test`"]
 async fn an_idle_tenant_is_small() {
     const TENANTS: u64 = 100;
     let with_namespaces = || {
@@ -25,12 +26,12 @@ async fn an_idle_tenant_is_small() {
     // The first tenant also initializes the shared state.
     let mut tenants = vec![with_namespaces()];
     tokio::time::sleep(Duration::from_secs(60)).await;
-    let Some(before) = resident() else { return };
+    let before = resident().unwrap();
     for _ in 0..TENANTS {
         tenants.push(with_namespaces());
         tokio::time::sleep(Duration::from_secs(10)).await;
     }
-    let bytes_per_tenant = (resident().unwrap_or(before).saturating_sub(before)) / TENANTS;
+    let bytes_per_tenant = resident().unwrap().saturating_sub(before) / TENANTS;
     println!("an idle tenant's controllers with a store in memory: {bytes_per_tenant} bytes");
     assert_eq!(tenants.len() as u64, TENANTS + 1);
     assert!(bytes_per_tenant < 512 * 1024, "{bytes_per_tenant} bytes");

@@ -30,6 +30,7 @@ impl Authorizer for AllowAll {
 
 /// This is a single test because all allocations of the process are counted.
 #[tokio::test]
+#[ignore = "needs a process of its own; run `cargo xtask test`"]
 async fn objects_cost_little_more_than_their_json() {
     check("configmaps", "ConfigMap", |number| {
         json!({"metadata": {"name": format!("o{number}"), "labels": {"shard": format!("{}", number % 16)}},

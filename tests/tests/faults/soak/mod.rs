@@ -29,6 +29,7 @@ const EDIT_INTERVAL: Duration = Duration::from_millis(200);
 const EDITS_PER_FAULT: usize = 20;
 
 #[test]
+#[ignore = "slow; run `cargo xtask test --long`"]
 fn workloads_converge_through_restarts_and_leader_changes() -> Result<()> {
     with_cells(async |cells| {
         let seconds = std::env::var("ROADSTEAD_SOAK_SECONDS").map_or(Ok(12), |text| text.parse())?;

@@ -11,6 +11,7 @@ use super::{WAIT_TIMEOUT, apply, pod, wait_for_reachability, wait_until};
 const WEB: [&str; 2] = ["10.96.0.80", "fd52:10:96::80"];
 
 #[test]
+#[ignore = "needs root; run `cargo xtask test --system`"]
 fn both_families_work_between_two_nodes() -> Result<()> {
     ensure!(is_root(), "this test creates network namespaces and starts containers: run it as root");
     let extra_args = vec!["--dual-stack".to_owned()];

@@ -15,6 +15,7 @@ use serde_json::{Value, json};
 use super::{WAIT_TIMEOUT, wait_until};
 
 #[test]
+#[ignore = "needs root; run `cargo xtask test --system`"]
 fn services_dns_and_policies_work_between_two_nodes() -> Result<()> {
     ensure!(is_root(), "this test creates network namespaces and starts containers: run it as root");
     let fleet = TestFleet::start(FleetOptions { nodes: 2, ..FleetOptions::default() })?;

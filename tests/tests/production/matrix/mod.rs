@@ -26,11 +26,12 @@ use cases::Case;
 use model::Machine;
 use observer::Prometheus;
 
-/// The cases of the default run, which may take two minutes together.
+/// The cases of `cargo xtask test --system`, which may take two minutes together.
 const SAMPLE: [&str; 3] =
     ["drop-follower-zone-to-leader-zone", "frozen-revocation", "loss-leader-to-follower"];
 
 #[test]
+#[ignore = "slow; run `cargo xtask test --long`"]
 fn every_case_passes_long() -> Result<()> {
     run_on_new_fleet(|fleet| {
         let seed = std::env::var("ROADSTEAD_MATRIX_SEED")
@@ -52,6 +53,7 @@ fn every_case_passes_long() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run `cargo xtask test --long`"]
 fn healthy_fleet_beside_busy_loops_stays_quiet_long() -> Result<()> {
     run_on_new_fleet(|fleet| {
         let script = situations::nothing_happens_beside_busy_loops;

@@ -340,11 +340,9 @@ fn assert_same(actual: &Value, expected: &Value, path: &str) {
 /// protobuf. `ROADSTEAD_KUBERNETES` must point to a Kubernetes checkout, because the fixtures are not in this
 /// repository.
 #[test]
+#[ignore = "needs a checkout of Kubernetes; see CONTRIBUTING.md"]
 fn every_kind_matches_upstream_fixtures() {
-    let Some(checkout) = std::env::var_os("ROADSTEAD_KUBERNETES") else {
-        eprintln!("SKIPPED: set ROADSTEAD_KUBERNETES to a Kubernetes checkout to compare with upstream");
-        return;
-    };
+    let checkout = std::env::var_os("ROADSTEAD_KUBERNETES").expect("ROADSTEAD_KUBERNETES is not set");
 
     let directory = std::path::Path::new(&checkout).join("staging/src/k8s.io/api/testdata/HEAD");
     let mut checked = 0;

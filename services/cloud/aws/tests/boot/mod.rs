@@ -30,7 +30,7 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(900);
 const UDEV_RULE: &str = r#"KERNEL=="nvme*n1", ATTRS{serial}=="vol*", SYMLINK+="disk/by-id/nvme-Amazon_Elastic_Block_Store_$attr{serial}""#;
 
 #[test]
-#[ignore = "slow; `cargo xtask test-boot` runs it"]
+#[ignore = "needs root and QEMU; run `cargo xtask test --vm`"]
 fn an_instance_boots_joins_reboots_and_is_deleted() -> Result<()> {
     ensure!(dev_testkit::is_root(), "this test needs root");
     if let Some(status) = dev_testkit::rerun_in_namespaces(&["--net"], "ip link set lo up; ")? {

@@ -27,6 +27,7 @@ const TIMEOUT: Duration = Duration::from_secs(90);
 const GATEWAY: &str = "203.0.113.9:6443";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs moto; run `cargo xtask test --system`"]
 async fn fleet_creates_and_deletes_aws_machines_and_load_balancers() -> Result<()> {
     let moto = MotoServer::start().await.map_err(|error| anyhow::anyhow!("moto: {error}"))?;
     let address = free_port()?;
@@ -44,6 +45,7 @@ async fn fleet_creates_and_deletes_aws_machines_and_load_balancers() -> Result<(
 }
 
 #[test]
+#[ignore = "needs the binaries; run `cargo xtask test --system`"]
 fn up_rejects_invalid_cloud_flags() -> Result<()> {
     for (flags, expected) in [
         (&["--cloud", "local=127.0.0.1:1"][..], "the name local is used by the local provider"),

@@ -77,6 +77,7 @@ async fn run_suite(config: AwsConfig, timeout: Duration) {
 }
 
 #[tokio::test]
+#[ignore = "needs moto; run `cargo xtask test --system`"]
 async fn passes_the_whole_suite_in_an_organizations_vpc() {
     let moto = MotoServer::start().await.unwrap();
     run_suite(without_subnets(&moto), Duration::from_secs(60)).await;
@@ -84,7 +85,7 @@ async fn passes_the_whole_suite_in_an_organizations_vpc() {
 }
 
 #[tokio::test]
-#[ignore = "creates resources in a real account: cargo xtask test-aws --config FILE"]
+#[ignore = "creates resources in a real account; run `cargo xtask test-aws --config FILE`"]
 async fn passes_the_whole_suite_in_a_real_account() {
     base_net::tls::install_crypto_provider();
     let path = std::env::var_os("ROADSTEAD_AWS_CONFIG").expect("ROADSTEAD_AWS_CONFIG");
@@ -92,6 +93,7 @@ async fn passes_the_whole_suite_in_a_real_account() {
 }
 
 #[tokio::test]
+#[ignore = "needs moto; run `cargo xtask test --system`"]
 async fn organizations_and_clusters_are_isolated() {
     let moto = MotoServer::start().await.unwrap();
     let acme = new_scope();
@@ -170,6 +172,7 @@ async fn organizations_and_clusters_are_isolated() {
 }
 
 #[tokio::test]
+#[ignore = "needs moto; run `cargo xtask test --system`"]
 async fn foreign_resources_with_the_same_names_are_left_alone() {
     let moto = MotoServer::start().await.unwrap();
     let cluster = ClusterId::generate();
@@ -216,6 +219,7 @@ async fn foreign_resources_with_the_same_names_are_left_alone() {
 }
 
 #[tokio::test]
+#[ignore = "needs moto; run `cargo xtask test --system`"]
 async fn an_organizations_account_is_checked_and_used() {
     let moto = MotoServer::start().await.unwrap();
     let mut scope = new_scope();
@@ -261,6 +265,7 @@ async fn an_organizations_account_is_checked_and_used() {
 }
 
 #[tokio::test]
+#[ignore = "needs moto; run `cargo xtask test --system`"]
 async fn a_thousand_clusters_share_one_listing_that_includes_new_machines() {
     let moto = MotoServer::start().await.unwrap();
     let aws = connect(AwsConfig { listing_interval_seconds: 10, ..moto.config() }).await;

@@ -37,7 +37,7 @@ spec:
 "#;
 
 #[test]
-#[ignore = "needs root and OpenStack's packages; run `cargo xtask test-openstack`"]
+#[ignore = "needs root and OpenStack's packages; run `cargo xtask test --openstack`"]
 fn a_server_boots_joins_reboots_and_is_deleted() -> Result<()> {
     with_openstack(Some(&dev_testkit::guest::image()?), async |openstack| {
         let fleet = TestFleet::start(FleetOptions {

@@ -26,7 +26,7 @@ use crate::support::proxy::{FaultProxy, PROXY_URL};
 use crate::support::{self, installation, until};
 
 #[test]
-#[ignore = "needs root and OpenStack's packages; run `cargo xtask test-openstack`"]
+#[ignore = "needs root and OpenStack's packages; run `cargo xtask test --openstack`"]
 fn provider_works_with_the_real_services() -> Result<()> {
     with_openstack(None, run_scenarios)
 }

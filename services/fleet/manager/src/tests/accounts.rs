@@ -65,6 +65,7 @@ pub(super) fn take_code(directory: &Path, recipient: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs PostgreSQL; run `cargo xtask test --system`"]
 async fn an_address_belongs_to_the_owner_of_its_mailbox() {
     let dir = tempfile::tempdir().unwrap();
     let mut postgres = TestPostgres::start().unwrap();

@@ -251,6 +251,7 @@ async fn an_adopted_fork_becomes_ready_only_when_it_is_filled() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs PostgreSQL; run `cargo xtask test --system`"]
 async fn a_replayed_purge_of_an_unconfirmed_cluster_finishes() {
     for mut site in [Site::new(None), Site::new(Some(TestPostgres::start().unwrap()))] {
         for (is_received, drain_response) in

@@ -44,6 +44,7 @@ async fn samples_rotate_and_repeat_failures(harness: &Harness) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs PostgreSQL; run `cargo xtask test --system`"]
 async fn an_outage_of_the_store_neither_starts_nor_ends_a_failure() {
     let fleet = TestFleet::start().await;
     let harness = &fleet.managers[0];

@@ -124,6 +124,7 @@ fn unconfirmed(response: &TestResponse) -> (u64, Vec<String>) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs PostgreSQL; run `cargo xtask test --system`"]
 async fn only_the_replicas_of_a_failing_cell_are_unconfirmed() {
     const CLUSTER_COUNT: usize = 21;
     const WAIT_LIMIT: Duration = Duration::from_secs(5);

@@ -19,6 +19,7 @@ use super::Harness;
 const ORGANIZATIONS: &str = "/api/v1/organizations";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs an S3 server; run `cargo xtask test --system`"]
 async fn a_full_bucket_fails_only_backups_and_loses_no_change() {
     base_net::tls::install_crypto_provider();
     let s3 = S3Server::start([127, 0, 0, 1].into(), &[]).unwrap();
@@ -86,6 +87,7 @@ const SIMULATE_FULL_DISK: &str = r"
 ";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs PostgreSQL; run `cargo xtask test --system`"]
 async fn a_full_postgresql_refuses_whole_changes_and_serves_reads() {
     let mut postgres = TestPostgres::start().unwrap();
     let url = postgres.database().unwrap();

@@ -298,6 +298,7 @@ async fn broken_links_between_cells_are_named_and_block_a_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs PostgreSQL; run `cargo xtask test --system`"]
 async fn managers_share_what_they_and_the_gateways_observe() {
     let mut postgres = TestPostgres::start().unwrap();
     let mut fleet = HealthFleet::start(DatabaseUrl::Postgres(postgres.database().unwrap()), 2).await;

@@ -188,6 +188,7 @@ impl Drop for Pebble {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs an ACME server; run `cargo xtask test --system`"]
 async fn managers_share_an_acme_certificate_and_its_challenge() {
     let dir = tempfile::tempdir().unwrap();
     let public_address = dev_testkit::free_port().unwrap();

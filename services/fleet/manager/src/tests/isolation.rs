@@ -191,6 +191,7 @@ async fn a_cluster_waits_for_a_dedicated_cell_and_moves_both_ways() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs PostgreSQL; run `cargo xtask test --system`"]
 async fn faults_quarantine_a_cluster_and_then_its_organization() {
     let mut postgres = TestPostgres::start().unwrap();
     let database = postgres.database().unwrap().parse().unwrap();

@@ -206,6 +206,7 @@ impl TestFleet {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs PostgreSQL; run `cargo xtask test --system`"]
 async fn changes_through_one_manager_reach_the_other() {
     let fleet = TestFleet::start().await;
     let second = fleet.state(1);
@@ -252,6 +253,7 @@ async fn changes_through_one_manager_reach_the_other() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs PostgreSQL; run `cargo xtask test --system`"]
 async fn a_lost_zone_delays_only_its_own_replicas() {
     let fleet = TestFleet::start().await;
     let gateway = fleet.gateway(&[0, 1].map(|index| fleet.managers[index].manager.rpc_address)).await;
@@ -286,6 +288,7 @@ async fn a_lost_zone_delays_only_its_own_replicas() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs PostgreSQL; run `cargo xtask test --system`"]
 async fn routes_outlive_the_database_and_a_silent_manager() {
     let mut fleet = TestFleet::start().await;
     let first_link = CuttableLink::to(fleet.managers[0].manager.rpc_address, &fleet.tasks).await;
@@ -309,6 +312,7 @@ async fn routes_outlive_the_database_and_a_silent_manager() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs PostgreSQL; run `cargo xtask test --system`"]
 async fn stuck_changes_do_not_delay_another_organization() {
     const STUCK: usize = 1000;
     let fleet = TestFleet::start().await;
@@ -375,6 +379,7 @@ async fn feed_has_no_gaps_and_counts_follow_it(harness: &Harness) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs PostgreSQL; run `cargo xtask test --system`"]
 async fn usage_is_merged_from_the_cells_that_report_it() {
     let fleet = TestFleet::start().await;
     let cluster = fleet.create(0, "demo").await;

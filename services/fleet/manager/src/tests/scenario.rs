@@ -1,9 +1,7 @@
 //! Turns a scenario, which is an async function, into one test for each database.
 //!
-//! The tests are named `MODULE::SCENARIO::on_postgres` and `MODULE::SCENARIO::on_sqlite_long`. Each has a database of
+//! The tests are named `MODULE::SCENARIO::on_postgres` and `MODULE::SCENARIO::on_sqlite`. Each has a database of
 //! its own, and for PostgreSQL a server of its own, so it needs no set-up and leaves nothing behind.
-//!
-//! The default run has only PostgreSQL, which production fleets use. Most end-to-end tests use SQLite.
 
 use dev_testkit::TestPostgres;
 use futures::future::LocalBoxFuture;
@@ -25,11 +23,12 @@ macro_rules! scenarios {
             use crate::tests::scenario::{Backend, $run};
 
             #[test]
-            fn on_sqlite_long() {
+            fn on_sqlite() {
                 $run(Backend::Sqlite, |fixture| Box::pin(super::$name(fixture)));
             }
 
             #[test]
+            #[ignore = "needs PostgreSQL; run `cargo xtask test --system`"]
             fn on_postgres() {
                 $run(Backend::Postgres, |fixture| Box::pin(super::$name(fixture)));
             }

@@ -83,6 +83,7 @@ async fn a_lost_packet_is_sent_once_more() {
 }
 
 #[tokio::test]
+#[ignore = "slow; run `cargo xtask test --long`"]
 async fn a_silent_resolver_gets_only_two_queries_long() {
     assert_eq!(look_up_with_loss(usize::MAX).await, ("SERVFAIL".to_owned(), 2));
 }

@@ -27,11 +27,8 @@ const POD: &str = "/api/v1/namespaces/blue/pods/web";
 const CGROUPS: &str = "/roadstead-test-kubelet";
 
 #[test]
+#[ignore = "needs root; run `cargo xtask test --system`"]
 fn a_pod_lives_and_dies() {
-    if !nix::unistd::geteuid().is_root() {
-        println!("skipped: namespaces and containerd need root");
-        return;
-    }
     let setup_script = "ip link set lo up && mount -t tmpfs tmpfs /run && ";
     match rerun_in_namespaces(&["--net"], setup_script).expect("setpriv and unshare are part of util-linux") {
         Some(status) => assert!(status.success()),

@@ -25,11 +25,22 @@ use futures::FutureExt;
 use crate::machine::rig::NodeRig;
 
 #[test]
+#[ignore = "needs root; run `cargo xtask test`"]
+fn authorization_matches_the_matrix() {
+    on_a_rig(None, async |_, rig| {
+        let scrapers_token = server::scrapers_token(rig).await;
+        authorization::every_route_and_every_caller(rig, &scrapers_token).await;
+    });
+}
+
+#[test]
+#[ignore = "needs root; run `cargo xtask test --system`"]
 fn a_node_looks_after_its_volumes_and_its_machine() {
     on_a_rig(None, run_scenarios);
 }
 
 #[test]
+#[ignore = "needs root; run `cargo xtask test --system`"]
 fn a_node_has_the_features_of_37() {
     on_a_rig(Some("1.37"), async |scenarios, rig| {
         tokio::join!(
@@ -43,6 +54,7 @@ fn a_node_has_the_features_of_37() {
 }
 
 #[test]
+#[ignore = "slow; run `cargo xtask test --long`"]
 fn a_node_recovers_from_exhaustion_long() {
     on_a_rig(None, async |scenarios, rig| {
         scenario!(scenarios, recovery::a_disk_that_a_container_fills_is_freed(rig)).await;
@@ -81,7 +93,6 @@ fn on_a_rig(upgrade_to: Option<&str>, test: impl AsyncFnOnce(&Scenarios, &mut No
 
 async fn run_scenarios(scenarios: &Scenarios, rig: &mut NodeRig) {
     let scrapers_token = server::scrapers_token(rig).await;
-    scenario!(scenarios, authorization::every_route_and_every_caller(rig, &scrapers_token)).await;
     scenario!(scenarios, deletion::a_forced_deletion_kills_the_pod(rig)).await;
     scenario!(scenarios, deletion::terminations_continue_after_a_restart(rig)).await;
     scenario!(scenarios, deletion::a_deleted_node_returns_unless_it_was_cordoned(rig)).await;

@@ -1,13 +1,14 @@
 //! Tests which other hosts a cloud provider's machine reaches.
 
-use dev_netlab::{NetnsHost, is_available};
+use dev_netlab::NetnsHost;
 use node_network::RunId;
 use node_network::host::{DEFAULT_RANGE, HostNetwork};
 use node_network::isolation::{FIRST_MACHINE, HostAccess};
 
 #[test]
+#[ignore = "needs root; run `cargo xtask test --system`"]
 fn a_machine_reaches_the_internet_but_no_private_network() {
-    let Some(host) = is_available().then(NetnsHost::create) else { return };
+    let host = NetnsHost::create();
     let data = tempfile::tempdir().unwrap();
     let run_id = RunId::from_data_dir(data.path());
     let network = host.block_on(HostNetwork::create(&run_id, DEFAULT_RANGE.parse().unwrap())).unwrap();

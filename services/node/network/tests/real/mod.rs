@@ -1,4 +1,4 @@
-//! Tests against the real kernel. Without root they print a notice and are skipped.
+//! Tests against the real kernel.
 
 mod isolation;
 
@@ -10,11 +10,8 @@ use node_network::{RunId, launch, run, search_path};
 use tokio::process::Command;
 
 #[tokio::test]
+#[ignore = "needs root; run `cargo xtask test --system`"]
 async fn node_namespaces_reach_each_other_and_are_cleaned_up() {
-    if !rustix::process::geteuid().is_root() {
-        eprintln!("skipped: needs root");
-        return;
-    }
     let data = tempfile::tempdir().unwrap();
     let run_id = RunId::from_data_dir(data.path());
     let host = HostNetwork::create(&run_id, DEFAULT_RANGE.parse().unwrap()).await.unwrap();

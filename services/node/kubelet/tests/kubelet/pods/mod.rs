@@ -17,6 +17,7 @@ use futures::FutureExt;
 use futures::future::join_all;
 
 #[test]
+#[ignore = "needs root; run `cargo xtask test --system`"]
 fn pod_specs_are_applied() {
     node::on_a_node(async |node| {
         let scenarios = Scenarios::from_env();
@@ -61,16 +62,19 @@ fn pod_specs_are_applied() {
 }
 
 #[test]
+#[ignore = "needs root; run `cargo xtask test --system`"]
 fn a_node_survives() {
     node::on_a_node(survival::survives_a_sequence_of_faults);
 }
 
 #[test]
+#[ignore = "needs root; run `cargo xtask test --system`"]
 fn pods_of_a_full_node_start_concurrently() {
     node::on_a_node_with_max_pods(20, survival::fill_node_concurrently);
 }
 
 #[test]
+#[ignore = "slow; run `cargo xtask test --long`"]
 fn pods_of_a_full_node_start_concurrently_long() {
     node::on_a_node(survival::fill_node_concurrently);
 }

@@ -56,9 +56,6 @@ pub fn on_a_node(test: impl AsyncFnOnce(&TestNode)) {
 }
 
 pub fn on_a_node_with_max_pods(max_pods: u32, test: impl AsyncFnOnce(&TestNode)) {
-    if !nix::unistd::geteuid().is_root() {
-        return println!("skipped: namespaces and containerd need root");
-    }
     // All files are in this `/run`, which keeps containerd's database off the disk and is removed with the
     // test.
     let setup_script = "ip link set lo up && mount -t tmpfs -o size=4g tmpfs /run && ";
