@@ -17,7 +17,7 @@ concurrency:
 jobs:
   ci:
     runs-on: ubuntu-24.04
-    timeout-minutes: 120
+    timeout-minutes: 90
     container:
       image: rust:1.95-bookworm
       # The tests create network namespaces and run containerd, whose overlay mounts cannot be on Docker's own.
@@ -29,6 +29,4 @@ jobs:
       # The checkout belongs to the runner's user, and the container runs as root.
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: rustup component add clippy rustfmt
-      # Some tests need programs from conda-forge.
-      - uses: mamba-org/setup-micromamba@v2
       - run: .ci/run
