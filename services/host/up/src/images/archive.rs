@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::fs::File;
-use std::io::{self, BufReader, Seek, SeekFrom};
+use std::io::{self, BufReader, Read, Seek, SeekFrom};
 use std::os::unix::fs::FileExt;
 use std::path::{Component, Path, PathBuf};
 
@@ -29,6 +29,8 @@ const MAX_INDEX_DEPTH: usize = 4;
 
 const TAR_BLOCK_BYTES: u64 = 512;
 const TAR_MAGIC_OFFSET: u64 = 257;
+const GZIP_MAGIC: &[u8] = &[0x1f, 0x8b];
+const ZSTD_MAGIC: &[u8] = &[0x28, 0xb5, 0x2f, 0xfd];
 
 const DAMAGED: &str = "the file is truncated or damaged";
 const ADVICE: &str = "create it with `docker save NAME:TAG` or `podman save NAME:TAG`";
@@ -39,7 +41,8 @@ const ADVICE: &str = "create it with `docker save NAME:TAG` or `podman save NAME
 /// Fails unless the archive has a named image, and each named image is complete and can run on this machine.
 pub(super) fn prepare(upload: NamedTempFile) -> Result<(NamedTempFile, Vec<String>)> {
     let file = decompress(upload)?;
-    ensure!(is_tar(file.as_file(), 0), "it is not a tar file; {ADVICE}");
+    let is_tar = has_bytes(file.as_file(), TAR_MAGIC_OFFSET, b"ustar");
+    ensure!(is_tar, "it is not a tar file, either plain or compressed with gzip; {ADVICE}");
     let archive = ImageArchive::scan(file.reopen()?).context(DAMAGED)?;
 
     // Docker 25 and later write both formats, and containerd then reads the OCI layout.
@@ -57,7 +60,7 @@ pub(super) fn prepare(upload: NamedTempFile) -> Result<(NamedTempFile, Vec<Strin
 }
 
 fn decompress(upload: NamedTempFile) -> Result<NamedTempFile> {
-    if !has_bytes(upload.as_file(), 0, &[0x1f, 0x8b]) {
+    if !has_bytes(upload.as_file(), 0, GZIP_MAGIC) {
         return Ok(upload);
     }
     let mut plain = NamedTempFile::new_in(upload.path().with_file_name(""))?;
@@ -66,10 +69,6 @@ fn decompress(upload: NamedTempFile) -> Result<NamedTempFile> {
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => bail!(DAMAGED),
         Err(error) => Err(error).context("failed to decompress the file"),
     }
-}
-
-fn is_tar(file: &File, offset: u64) -> bool {
-    has_bytes(file, offset + TAR_MAGIC_OFFSET, b"ustar")
 }
 
 fn has_bytes(file: &File, offset: u64, expected: &[u8]) -> bool {
@@ -208,11 +207,38 @@ impl ImageArchive {
         let digests = items(&config["rootfs"]["diff_ids"]);
         ensure!(digests.len() == layers.len(), "the image has {} of {} layers", layers.len(), digests.len());
         for (layer, digest) in layers.iter().zip(digests) {
-            // These digests are those of the uncompressed layers.
-            let is_uncompressed = layer.size >= TAR_BLOCK_BYTES && is_tar(&self.file, layer.offset);
-            ensure!(!is_uncompressed || layer.digest == text(digest), "the layer {digest} is damaged");
+            self.check_layer(layer, text(digest))
+                .with_context(|| format!("the layer {digest} is damaged"))?;
         }
         Ok(())
+    }
+
+    /// Checks that a layer is a tar file, and has `expected_digest` when it is uncompressed.
+    fn check_layer(&self, layer: &ArchiveEntry, expected_digest: &str) -> Result<()> {
+        // This program has no decoder for zstd, so only the machines check such a layer.
+        if has_bytes(&self.file, layer.offset, ZSTD_MAGIC) {
+            return Ok(());
+        }
+
+        let mut hasher = Sha256::new();
+        io::copy(&mut self.read_layer(layer)?, &mut hasher)?;
+        let digest = format!("sha256:{:x}", hasher.finalize());
+        ensure!(digest == expected_digest, "its content has another digest");
+
+        // Some tools omit the padding after the last file, which containerd accepts.
+        let padded = self.read_layer(layer)?.chain(io::repeat(0).take(3 * TAR_BLOCK_BYTES));
+        ensure!(tar::Archive::new(padded).entries()?.all(|entry| entry.is_ok()), "it is not a tar file");
+        Ok(())
+    }
+
+    /// Returns the uncompressed content of a layer.
+    fn read_layer(&self, layer: &ArchiveEntry) -> io::Result<Box<dyn Read + '_>> {
+        (&self.file).seek(SeekFrom::Start(layer.offset))?;
+        let stored = BufReader::new(&self.file).take(layer.size);
+        if has_bytes(&self.file, layer.offset, GZIP_MAGIC) {
+            return Ok(Box::new(MultiGzDecoder::new(stored)));
+        }
+        Ok(Box::new(stored))
     }
 }
 
@@ -301,8 +327,9 @@ mod tests {
         tar_of(&[("bin/app".into(), b"program".into())])
     }
 
-    fn config(architecture: &str, layers: usize) -> Vec<u8> {
-        let digests = vec![format!("sha256:{:x}", Sha256::digest(layer())); layers];
+    fn config(architecture: &str, layers: &[&[u8]]) -> Vec<u8> {
+        let digests: Vec<_> =
+            layers.iter().map(|layer| format!("sha256:{:x}", Sha256::digest(layer))).collect();
         json!({ "os": "linux", "architecture": architecture, "rootfs": { "diff_ids": digests } })
             .to_string()
             .into()
@@ -314,7 +341,7 @@ mod tests {
         vec![
             ("a/layer.tar".into(), layer()),
             ("b/layer.tar".into(), b"../a/layer.tar".into()),
-            ("c.json".into(), config(architecture, 2)),
+            ("c.json".into(), config(architecture, &[&layer(), &layer()])),
             ("manifest.json".into(), manifest.to_string().into()),
         ]
     }
@@ -328,7 +355,8 @@ mod tests {
             json!({ "digest": format!("sha256:{digest}") })
         };
 
-        let manifest = json!({ "layers": [add(gzip(&layer()))], "config": add(config(architecture, 1)) });
+        let manifest =
+            json!({ "layers": [add(gzip(&layer()))], "config": add(config(architecture, &[&layer()])) });
         let mut present = add(manifest.to_string().into());
         present["platform"] = json!({ "os": "linux", "architecture": architecture });
         let absent = json!({ "digest": "sha256:0", "platform": { "os": "windows" } });
@@ -342,6 +370,14 @@ mod tests {
 
     fn with_damaged_layer(mut files: Files) -> Vec<u8> {
         files[0].1.push(1);
+        tar_of(&files)
+    }
+
+    /// Returns an archive with the layer `stored`, whose digest is given as that of `declared`.
+    fn with_layer(stored: &[u8], declared: &[u8]) -> Vec<u8> {
+        let mut files = docker(&["web:1"], architecture());
+        files[0].1 = stored.to_vec();
+        files[2].1 = config(architecture(), &[declared, declared]);
         tar_of(&files)
     }
 
@@ -364,6 +400,13 @@ mod tests {
                 let (_, names) = prepare_in(&std::env::temp_dir(), &content).unwrap();
                 assert_eq!(names.join(" "), expected);
             }
+        }
+    }
+
+    #[test]
+    fn an_empty_layer_is_accepted() {
+        for empty in [Vec::new(), tar_of(&[])] {
+            prepare_in(&std::env::temp_dir(), &with_layer(&empty, &empty)).unwrap();
         }
     }
 
@@ -398,6 +441,9 @@ mod tests {
             (tar_of(&good_oci[1..]), "is missing"),
             (with_damaged_layer(good_docker), "is damaged"),
             (with_damaged_layer(good_oci), "is damaged"),
+            (with_layer(&[7; 5000], &[7; 5000]), "is damaged: it is not a tar file"),
+            (with_layer(&gzip(&[7; 5000]), &[7; 5000]), "is damaged: it is not a tar file"),
+            (with_layer(&gzip(&layer()), b"other"), "is damaged: its content has another digest"),
         ] {
             let message = format!("{:#}", prepare_in(dir.path(), &content).unwrap_err());
             assert!(message.contains(expected), "{expected:?} is not in {message:?}");
