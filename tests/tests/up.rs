@@ -256,3 +256,28 @@ fn ctrl_c_stops_the_fleet_without_a_warning() -> Result<()> {
     ensure!(child.wait()?.success() && output.ends_with("· stopping\n· stopped"), "{output}");
     Ok(())
 }
+
+#[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
+fn fleet_starts_while_the_demo_cluster_is_hibernated() -> Result<()> {
+    let mut fleet =
+        TestFleet::start(FleetOptions { nodes: 1, unprivileged: true, ..FleetOptions::default() })?;
+    for (commands, expected) in [
+        (&["fleet org suspend demo"][..], "organization demo is suspended"),
+        (&["fleet org resume demo", "cluster hibernate demo --yes"], "cluster demo is hibernated"),
+        (&["cluster wake demo"], "node-1 ready"),
+    ] {
+        for command in commands {
+            fleet.roadstead(&command.split(' ').collect::<Vec<_>>())?;
+        }
+        fleet.stop()?;
+        fleet.restart()?;
+
+        let output = fleet.startup_output.join(
+            "
+",
+        );
+        ensure!(output.contains(expected), "{output}");
+    }
+    Ok(())
+}

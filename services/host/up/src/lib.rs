@@ -36,6 +36,7 @@ use fleet_cli::args::DEFAULT_OPERATOR_EMAIL;
 use fleet_cli::layout::DataDirLayout;
 use fleet_cli::output::print_stderr;
 use fleet_client::{ClientError, ManagerClient};
+use fleet_model::plan::Subscription;
 use fleet_model::version::BuildVersion;
 use fleet_model::{AddressRange, Cluster, ClusterState, CreateCluster, OperationKind};
 use futures::future::LocalBoxFuture;
@@ -292,8 +293,8 @@ fn demo_name() -> Result<Slug> {
     Ok("demo".parse()?)
 }
 
-/// Returns the demo cluster, or `None` if none of its cells can serve it. Other clusters still start in that
-/// case.
+/// Returns the demo cluster, or `None` if it is hibernated or none of its cells can serve it. Other clusters still
+/// start in that case.
 async fn demo_to_serve(
     options: &UpArgs,
     client: &ManagerClient,
@@ -302,6 +303,17 @@ async fn demo_to_serve(
     // With three or more cells, replicate the demo cluster.
     let replicas = (options.cells >= 3).then_some(3);
     let cluster = demo_cluster(client, replicas, options.dual_stack).await?;
+
+    let subscription: Subscription = client.get("/api/v1/organizations/demo/subscription").await?;
+    if subscription.suspended {
+        progress("organization demo is suspended and gets no nodes; for nodes, resume it and start again");
+        return Ok(None);
+    }
+    if cluster.hibernation.is_some() {
+        progress("cluster demo is hibernated and gets no nodes; for nodes, wake it and start again");
+        return Ok(None);
+    }
+
     let damaged = unserved.iter().filter(|message| message.contains(&cluster.id.to_string())).count();
     if damaged > 0 && damaged >= cluster.cells.len() {
         progress("cluster demo is not served and gets no nodes; everything else is running");
