@@ -49,9 +49,10 @@ async fn one_caller_cannot_use_up_a_pool(harness: &Harness) {
         let request = Request::post("/api/v1/sessions").extension(PeerAddress(([192, 0, 2, 1], 1).into()));
         let mut response = Box::pin(harness.router.clone().oneshot(request.body(body).unwrap()));
         assert!(response.as_mut().now_or_never().is_none());
-        slow.push(response);
+        // A request that waits for its turn on the CPU must be polled again, or it would block all others.
+        slow.push(tokio::spawn(response));
     }
-    assert_eq!(slow.remove(0).await.unwrap().status(), 503);
+    assert_eq!(slow.remove(0).await.unwrap().unwrap().status(), 503);
     assert_eq!(status(&ann, "/api/v1/organizations/red/clusters").await, 200);
 }
 
