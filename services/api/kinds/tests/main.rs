@@ -80,7 +80,7 @@ const NOT_FIELDS: &[&str] = &[
     // Fields of types outside the table: webhook reviews, metrics, autoscaling/v1 annotations, OpenAPI
     // discovery, admin network policies, and the configuration of kubectl and the kubelet.
     "convertedObjects patch response timestamp usage targetValue serverRelativeURL subject",
-    "cluster cpuManagerPolicy serviceAccountAnnotations",
+    "cluster cpuManagerPolicy kubernetesVersion serviceAccountAnnotations",
     // Fields of the CSI snapshotter's custom resources.
     "spec.deletionPolicy status.boundVolumeSnapshotContentName status.readyToUse status.snapshotHandle",
     // Phases in the inventory of cloud resources.
