@@ -128,11 +128,10 @@ fn select_changed(base: Option<&str>) -> Result<Option<String>> {
     Ok(Some(format!("({filterset}) and not package(end-to-end)")))
 }
 
-/// Returns Cargo's arguments for the targets of a tier. The end-to-end tests run the binaries. Examples are checked by
-/// clippy and not linked.
+/// Returns Cargo's arguments for the test programs of a tier. Examples are checked by clippy and not linked.
 fn targets(tier: TestTier) -> Vec<&'static str> {
     let exclusions = tier.excluded_packages().iter().flat_map(|package| ["--exclude", package]);
-    ["--workspace", "--bins", "--tests"].into_iter().chain(exclusions).collect()
+    ["--workspace", "--tests"].into_iter().chain(exclusions).collect()
 }
 
 fn run_nextest(tier: TestTier, filterset: &str, node: &console::Node) -> Result<()> {
@@ -185,7 +184,7 @@ fn count_unbuilt_tests(tier: TestTier) -> Result<usize> {
 /// Builds the binaries and tests, and returns everything that Cargo built or found up to date.
 fn build(tier: TestTier) -> Result<Vec<Artifact>> {
     let mut command = cargo_build();
-    command.arg("--message-format=json-render-diagnostics").args(targets(tier));
+    command.args(["--message-format=json-render-diagnostics", "--bins"]).args(targets(tier));
 
     let mut artifacts = Vec::new();
     run_cargo_with_messages(&mut command, &mut |message| {
