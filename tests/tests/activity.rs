@@ -21,7 +21,7 @@ const MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
 
 #[test]
-#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
+#[ignore = "slow; run `cargo xtask test --system`"]
 fn unused_clusters_idle_and_hibernate_transparently() -> Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let extra_args = ["--idle-after", "1s", "--hibernate-after", "2s"].map(str::to_owned).into();

@@ -33,7 +33,7 @@ const MAX_REPLICATED_OUTAGE: Duration = Duration::from_secs(3);
 const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
+#[ignore = "slow; run `cargo xtask test --system`"]
 async fn every_kind_of_fault_is_quarantined_the_first_time() -> Result<()> {
     let fleet = start_fleet(1)?;
     let outcome = async {

@@ -388,7 +388,7 @@ async fn follow_a_log(raw: &RawClient, admin: &str) -> Result<()> {
 /// Whenever the fleet is killed, an accepted create completes exactly once, and an accepted delete removes
 /// everything.
 #[test]
-#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
+#[ignore = "slow; run `cargo xtask test --system`"]
 fn creates_and_deletes_complete_after_a_crash() -> Result<()> {
     crash_after(&[12, 120])
 }

@@ -32,7 +32,7 @@ const HIBERNATE_AFTER_SECONDS: u32 = 7200;
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(180);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
+#[ignore = "slow; run `cargo xtask test --system`"]
 async fn every_pair_of_operations_ends_in_a_sane_state() -> Result<()> {
     let fleet = TestFleet::start(FleetOptions { cells: 3, demo: false, ..FleetOptions::default() })?;
     let client = fleet.client()?;

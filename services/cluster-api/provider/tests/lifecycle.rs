@@ -34,7 +34,7 @@ struct Fixture {
 }
 
 #[tokio::test]
-#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
+#[ignore = "slow; run `cargo xtask test --system`"]
 async fn a_cluster_is_created_kept_current_moved_and_deleted() -> Result<()> {
     let fleet = TestFleet::start(FleetOptions::default())?;
     let fixture = Fixture {
