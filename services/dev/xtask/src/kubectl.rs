@@ -69,7 +69,7 @@ pub fn install(target: &Path) -> Result<PathBuf> {
     for (module, name, program) in PROGRAMS {
         let program = dir.join(program);
         if !program.exists() {
-            run(Command::new(dir.join("python")).args(["-c", UNPACK, module, name]).arg(program))?;
+            output(Command::new(dir.join("python")).args(["-c", UNPACK, module, name]).arg(program))?;
         }
     }
     Ok(dir)
