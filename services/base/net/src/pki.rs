@@ -68,6 +68,9 @@ pub const BACKDATE: Duration = Duration::from_secs(5 * 60);
 /// 365 days, the lifetime that kubeadm gives leaf certificates.
 pub const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
 
+/// A CA is not renewed once its machine's clock is corrected, so it must be valid even if that clock was a year ahead.
+const CA_BACKDATE: Duration = YEAR.saturating_mul(2);
+
 /// A certificate with its key, both PEM.
 #[derive(Clone)]
 pub struct CertificateAndKey {
@@ -122,6 +125,7 @@ impl Ca {
             KeyUsagePurpose::KeyEncipherment,
         ];
         set_validity(&mut params, SystemTime::now(), 10 * YEAR);
+        params.not_before -= CA_BACKDATE;
         let cert_pem = params.self_signed(&key).map_err(PkiError::Generate)?.pem();
         let key_pem = key.serialize_pem();
         Ca::from_pem(&cert_pem, &key_pem)
@@ -367,4 +371,19 @@ fn distinguished_name(common_name: &str, organizations: &[String]) -> Distinguis
 fn set_validity(params: &mut CertificateParams, now: SystemTime, lifetime: Duration) {
     params.not_before = (now - BACKDATE).into();
     params.not_after = (now + lifetime).into();
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_ca_is_valid_although_its_clock_was_a_year_off() {
+        let der = Ca::generate("test").unwrap().cert_der().unwrap();
+        let (_, certificate) = x509_parser::parse_x509_certificate(&der).unwrap();
+        let validity = certificate.validity();
+
+        assert!(validity.not_before.to_datetime() < SystemTime::now() - YEAR);
+        assert!(validity.not_after.to_datetime() > SystemTime::now() + YEAR);
+    }
 }
