@@ -18,7 +18,14 @@ use dev_testkit::{
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-const VERSION: &str = env!("CARGO_PKG_VERSION");
+/// The version under which `up` offers its clients.
+const VERSION: &str = concat!(
+    env!("CARGO_PKG_VERSION_MAJOR"),
+    ".",
+    env!("CARGO_PKG_VERSION_MINOR"),
+    ".",
+    env!("CARGO_PKG_VERSION_PATCH")
+);
 
 /// The user `nobody`.
 const USER_ID: u32 = 65534;

@@ -30,19 +30,31 @@ pub fn build(root: &Path, target: &Path, out: &Path) -> Result<()> {
     run(crate::with_commit(&mut compile))?;
 
     let binaries = target.join("dist");
-    package(root, &out.join("clients"), &binaries.join(PROVIDER), Some(&binaries.join(CLI)))?;
+    package(
+        root,
+        &out.join("clients"),
+        env!("CARGO_PKG_VERSION"),
+        &binaries.join(PROVIDER),
+        Some(&binaries.join(CLI)),
+    )?;
     check(&binaries)
 }
 
-/// Adds the provider, the module and, if there is one, the CLI to this version's directory in `releases`.
-pub fn package(root: &Path, releases: &Path, provider: &Path, cli: Option<&Path>) -> Result<()> {
+/// Adds the provider, the module and, if there is one, the CLI to the directory `version` in `releases`.
+pub fn package(
+    root: &Path,
+    releases: &Path,
+    version: &str,
+    provider: &Path,
+    cli: Option<&Path>,
+) -> Result<()> {
     let os = if cfg!(target_os = "macos") { "darwin" } else { std::env::consts::OS };
     if os == "linux" {
         packages::install_for_clients()?;
     }
 
     let mut script = Command::new(root.join("services/run/packaging/package-clients.sh"));
-    script.arg(releases).arg(env!("CARGO_PKG_VERSION")).arg(format!("{os}_{}", crate::go_architecture()));
+    script.arg(releases).arg(version).arg(format!("{os}_{}", crate::go_architecture()));
     run(script.arg(provider).args(cli))
 }
 

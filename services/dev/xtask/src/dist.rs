@@ -89,7 +89,7 @@ fn package(root: &Path, binaries: &Path, out: &Path) -> Result<()> {
 
     let mut files = file_names(out)?;
     let cli = binaries.join(clients::CLI);
-    clients::package(root, &out.join("clients"), &binaries.join(clients::PROVIDER), Some(&cli))?;
+    clients::package(root, &out.join("clients"), VERSION, &binaries.join(clients::PROVIDER), Some(&cli))?;
     let release = format!("clients/{VERSION}");
     files.extend(file_names(&out.join(&release))?.iter().map(|name| format!("{release}/{name}")));
 
@@ -126,8 +126,10 @@ fn debian_package(root: &Path, binaries: &Path, tree: &Path, file: &Path) -> Res
 
     // The binaries need at least the C library that they were linked against.
     let libc = output(Command::new("getconf").arg("GNU_LIBC_VERSION"))?;
+    // dpkg would sort 0.2.0-dev after 0.2.0.
+    let debian_version = VERSION.replace('-', "~");
     let control = format!(
-        "Package: roadstead\nVersion: {VERSION}\nArchitecture: {}\nSection: admin\nPriority: optional\n\
+        "Package: roadstead\nVersion: {debian_version}\nArchitecture: {}\nSection: admin\nPriority: optional\n\
          Maintainer: The Roadstead authors\nDepends: libc6 (>= {}), libgcc-s1, passwd, ca-certificates\n\
          Recommends: nfs-common, e2fsprogs\n\
          Description: Hosted Kubernetes control planes\n \

@@ -73,11 +73,13 @@ pub fn publish(root: &Path, target: &Path, data: &Path) -> Result<()> {
     let key_file = data.join("release.key");
     ensure!(key_file.exists(), "{} has no fleet; run `cargo xtask up` first, or pass --data", data.display());
     run(cargo().args(["build", "--profile", "quick", "--package", clients::PROVIDER]))?;
+
+    // `up` offers its clients without the version's suffix.
+    let version = env!("CARGO_PKG_VERSION").split('-').next().unwrap_or_default();
     let releases = data.join("clients");
-    clients::package(root, &releases, &target.join("quick").join(clients::PROVIDER), None)?;
+    clients::package(root, &releases, version, &target.join("quick").join(clients::PROVIDER), None)?;
 
     // `up` has put its own binary there. A keyring in the data directory leaves the user's own alone.
-    let version = env!("CARGO_PKG_VERSION");
     let release = releases.join(version);
     let mut sign =
         Command::new(release.join(format!("roadstead_{version}_linux_{}", crate::go_architecture())));

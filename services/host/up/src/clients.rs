@@ -44,9 +44,14 @@ fn create_key(path: &Path) -> Result<ReleaseKey> {
     ReleaseKey::create(path).inspect_err(|_| drop(fs::remove_file(path)))
 }
 
+/// Returns this build's version without a suffix such as `-dev`. Terraform selects a pre-release only by its exact name.
+fn offered_version() -> &'static str {
+    env!("CARGO_PKG_VERSION").split('-').next().unwrap_or_default()
+}
+
 /// Links to `binary` and signs it. It changes nothing if that was done already, or if the directory has a real CLI.
 fn publish(directory: &Path, binary: &Path, key: &ReleaseKey) -> Result<()> {
-    let version: Version = env!("CARGO_PKG_VERSION").parse()?;
+    let version: Version = offered_version().parse()?;
     let cli = ClientFile::Cli(Platform::current().context("this platform has no client")?);
     let dir = directory.join(version.to_string());
     fs::create_dir_all(&dir).with_context(|| format!("failed to create {}", dir.display()))?;
@@ -92,8 +97,7 @@ mod tests {
             let binary = root.path().join(name);
             fs::write(&binary, content).unwrap();
             publish(&directory, &binary, &key).unwrap();
-            let release =
-                fleet_release::verify(&directory.join(env!("CARGO_PKG_VERSION")), &key.public_key());
+            let release = fleet_release::verify(&directory.join(offered_version()), &key.public_key());
             assert_eq!(release.unwrap().read(cli).unwrap().unwrap(), content.as_bytes());
         }
         assert!(!earlier.exists());
