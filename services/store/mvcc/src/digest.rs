@@ -5,12 +5,43 @@
 //!
 //! Replicas of different versions compare digests, so changing the hash needs a new data format.
 
+use std::collections::BTreeMap;
+
 use crate::{KeySpace, StoredEntry};
 
 impl KeySpace {
     /// Returns a hash of the revision and of all live entries. It takes constant time.
     pub fn digest(&self) -> u64 {
         self.read(|state| mix(state.entry_hash_sum, state.revision.0))
+    }
+
+    /// Returns false if no sequence of writes leads from this state to `later`. It reads all entries of both.
+    ///
+    /// The result is exact for the collections whose events in `later` reach back to this revision. In the others, an
+    /// entry that `later` lacks counts as deleted.
+    pub fn can_precede(&self, later: &KeySpace) -> bool {
+        let (revision, mut collections) = self.read(|state| {
+            let shared =
+                state.collections.iter().map(|(name, collection)| (name.clone(), collection.entries.share()));
+            (state.revision, shared.collect::<BTreeMap<_, _>>())
+        });
+        for name in later.collections() {
+            collections.entry(name).or_default();
+        }
+
+        revision <= later.revision()
+            && collections.into_iter().all(|(name, own)| {
+                let theirs = later.snapshot_at(&name, revision).unwrap_or_else(|_| later.snapshot(&name));
+                if theirs.revision == revision && theirs.entries.len() != own.len() {
+                    return false;
+                }
+                theirs.entries.values().filter(|entry| entry.created <= revision).all(|entry| {
+                    own.get(&entry.key.name).is_some_and(|earlier| {
+                        earlier.created == entry.created
+                            && (entry.modified > revision || entry_hash(earlier) == entry_hash(entry))
+                    })
+                })
+            })
     }
 
     /// Hashes every entry again, so that the digest also reflects changes that no write has recorded. Writes may
@@ -91,6 +122,24 @@ mod tests {
             let restored = KeySpace::restore(KeySpaceLimits::DEFAULT, &first.image().encode()).unwrap();
             let rebuilt = KeySpace::from_entries(KeySpaceLimits::DEFAULT, first.revision(), first.entries());
             assert_eq!([restored.digest(), rebuilt.digest()], [first.digest(); 2]);
+        }
+    }
+
+    #[test]
+    fn a_state_precedes_only_its_own_future() {
+        for (earlier, later, with_events, without_events) in [
+            ("a=1 b=1", "a=1 b=1", true, true),
+            ("a=1 b=1", "a=1 b=1 a=2 b b=2 c=1", true, true),
+            ("a=1 b=1", "a=1", false, false),
+            ("a=1 b=1", "a=1 b=2 c=1", false, false),
+            ("a=1 b=1", "a=1 c=1 c=2", false, false),
+            ("a=1 a", "a=1 a=2 a=3", false, false),
+            ("a=1 b=1", "a=1 a=2 a=3", false, true),
+        ] {
+            let full = space(later);
+            let trimmed = KeySpace::from_entries(KeySpaceLimits::DEFAULT, full.revision(), full.entries());
+            let actual = [full, trimmed].map(|later| space(earlier).can_precede(&later));
+            assert_eq!(actual, [with_events, without_events], "{later}");
         }
     }
 

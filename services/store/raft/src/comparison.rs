@@ -12,9 +12,10 @@ use std::time::Duration;
 use base_ids::{CellId, ClusterId};
 use futures::future::join_all;
 use store_log::LogPosition;
-use store_mvcc::Term;
+use store_mvcc::{KeySpace, Revision, Term};
 use tokio::time::{Instant, timeout};
 
+use crate::checkpoint::Checkpoint;
 use crate::digests::{self, DigestReport, DigestSamples, DivergenceVerdict};
 use crate::member::{RaftMember, unavailable};
 use crate::message::{PeerRequest, PeerResponse};
@@ -47,12 +48,33 @@ pub struct Divergence {
     pub differing: Vec<CellId>,
 }
 
+/// A snapshot whose state cannot follow from this replica's.
+#[derive(Clone, Copy, PartialEq)]
+struct RefusedSnapshot {
+    sender: ReplicaId,
+    position: LogPosition,
+    /// This replica's position. The refusal has no meaning at any other.
+    applied: Option<LogPosition>,
+}
+
+impl RefusedSnapshot {
+    /// Marks the voters that have the snapshot's history. They may be too far ahead for any other comparison.
+    fn mark_voters(self, reports: &mut BTreeMap<ReplicaId, DigestReport>) {
+        let sender = reports.get(&self.sender).map(|report| report.samples.clone());
+        for report in reports.values_mut().filter(|report| report.samples.applied() >= Some(self.position)) {
+            report.has_other_log |=
+                sender.as_ref().is_none_or(|sender| sender.matches(&report.samples) == Some(true));
+        }
+    }
+}
+
 pub(crate) struct ComparisonState {
     /// The end of the last round. `None` during a round.
     idle_since: Option<Instant>,
     is_urgent: bool,
     /// See [`DigestReport::disputed`]. Two logs can differ there, and still have the same term at their ends.
     disputed: Option<LogPosition>,
+    refused_snapshot: Option<RefusedSnapshot>,
     /// The result of the last round.
     latest: Option<Divergence>,
     /// The last result that two consecutive rounds have had. One missing response thus causes no tie.
@@ -69,6 +91,7 @@ impl ComparisonState {
             idle_since: Some(Instant::now()),
             is_urgent: true,
             disputed: None,
+            refused_snapshot: None,
             latest: None,
             confirmed: None,
         }
@@ -128,7 +151,11 @@ impl RaftMember {
             self.replica.with_membership(|stored| stored.membership().get_joint_config().clone());
         let voters: Vec<ReplicaId> = self.replica.other_voters().into_iter().map(|(id, _)| id).collect();
         let calls: Vec<_> = voters.iter().map(|voter| self.request_report(*voter, &own)).collect();
-        let reports: BTreeMap<_, _> = join_all(calls).await.into_iter().flatten().collect();
+        let mut reports: BTreeMap<_, _> = join_all(calls).await.into_iter().flatten().collect();
+        let refused = self.comparison.lock().refused_snapshot;
+        if let Some(refused) = refused.filter(|refused| refused.applied == own.applied()) {
+            refused.mark_voters(&mut reports);
+        }
         let (verdict, differing) = digests::verdict(self.replica.id, &own, &voter_sets, &reports)?;
 
         if verdict == DivergenceVerdict::Tie {
@@ -219,6 +246,47 @@ impl RaftMember {
             return Err(DIVERGED.to_owned());
         }
         Ok(())
+    }
+
+    /// Refuses a snapshot that would replace another history, so that the voters decide first.
+    pub(crate) async fn check_snapshot(
+        &self,
+        sender: ReplicaId,
+        snapshot: &Checkpoint,
+    ) -> Result<(), String> {
+        let mode = *self.comparison_mode.lock();
+        let applied = self.replica.applied();
+        let is_outdated = applied.is_some_and(|applied| snapshot.applied.index <= applied.index);
+        if mode == ComparisonMode::Off || is_outdated || self.space().revision() == Revision(0) {
+            return Ok(());
+        }
+
+        // The leader keeps sending a snapshot that was refused.
+        let refused = Some(RefusedSnapshot { sender, position: snapshot.applied, applied });
+        if self.comparison.lock().refused_snapshot != refused {
+            if self.can_precede(snapshot).await? {
+                return Ok(());
+            }
+            if self.replica.applied() != applied {
+                return Err("the replica has changed while it checked the snapshot".to_owned());
+            }
+            tracing::error!(tenant = %self.tenant(), "the leader's snapshot has another history than this replica");
+            self.comparison.lock().refused_snapshot = refused;
+            self.compare_soon();
+        }
+        if mode == ComparisonMode::Enforced { Err(DIVERGED.to_owned()) } else { Ok(()) }
+    }
+
+    async fn can_precede(&self, snapshot: &Checkpoint) -> Result<bool, String> {
+        let space = self.space().clone();
+        let image = snapshot.image.clone();
+        let check = move || KeySpace::restore(*space.limits(), &image).map(|later| space.can_precede(&later));
+
+        // The tenant's requests must not fail for the size of this copy.
+        let share = self.replica.share.as_ref();
+        let job =
+            crate::blocking::spawn_for(share, "checking a snapshot", || base_memory::unaccounted(check));
+        job.await.map_err(|error| error.to_string())?.map_err(|error| error.to_string())
     }
 
     fn compare_soon(&self) {

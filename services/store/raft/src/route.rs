@@ -385,6 +385,7 @@ impl RaftMember {
                             Checkpoint::decode(self.tenant(), &bytes).map_err(|error| error.to_string())?;
                         drop(bytes);
                         self.check_leader_log(vote.leader_id.term, std::iter::once(checkpoint.applied))?;
+                        self.check_snapshot(sender, &checkpoint).await?;
                         let snapshot = storage::received_snapshot(checkpoint);
                         let installed = raft.install_full_snapshot(vote, snapshot).await;
                         PeerResponse::Snapshot { vote: installed.map_err(|error| error.to_string())?.vote }

@@ -25,6 +25,9 @@ fn marker_path(cell: &CellState, id: ClusterId) -> PathBuf {
 
 /// Finds the copies that an earlier process has set aside. Call it before the cell accepts requests.
 pub(crate) async fn resume(cell: &CellState) {
+    // The first message to a returning replica may be a snapshot.
+    apply_mode(cell);
+
     for id in cell.replicas.ids_where(|_| true) {
         if let Ok(number) = tokio::fs::read_to_string(marker_path(cell, id)).await {
             cell.unreviewed_copies.lock().insert(id, number);
@@ -32,15 +35,19 @@ pub(crate) async fn resume(cell: &CellState) {
     }
 }
 
+fn apply_mode(cell: &CellState) {
+    let mode = match cell.safeguard_mode(Safeguard::ReplicaDigest) {
+        SafeguardMode::AwaitingFinalize => ComparisonMode::Off,
+        SafeguardMode::ReportOnly => ComparisonMode::ReportOnly,
+        SafeguardMode::Enforced => ComparisonMode::Enforced,
+    };
+    cell.host.set_comparison_mode(mode);
+}
+
 /// Never returns.
 pub(crate) async fn run(cell: Arc<CellState>) {
     loop {
-        let mode = match cell.safeguard_mode(Safeguard::ReplicaDigest) {
-            SafeguardMode::AwaitingFinalize => ComparisonMode::Off,
-            SafeguardMode::ReportOnly => ComparisonMode::ReportOnly,
-            SafeguardMode::Enforced => ComparisonMode::Enforced,
-        };
-        cell.host.set_comparison_mode(mode);
+        apply_mode(&cell);
 
         let mut delay = CHECK_INTERVAL;
         for (id, divergence) in cell.host.divergences() {

@@ -72,6 +72,37 @@ async fn the_replica_that_two_old_disks_have_left_behind_stops_and_keeps_its_sta
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_snapshot_replaces_only_a_replica_that_lags() {
+    for has_other_history in [false, true] {
+        let mut cells = TestCells::start_simulated(|config| config.retained_entries = 0).await;
+        write(&cells, &[0], "shared", 1).await;
+        let old_disks = [0, 1].map(|index| cells.copy_disks(index));
+        write(&cells, &[0], "kept", 3).await;
+
+        cells.net.cut_off(cells.ids[2], &cells.ids);
+        if has_other_history {
+            cells.kill(1, CrashMode::Lost).await;
+            for (index, disks) in old_disks.into_iter().enumerate() {
+                cells.swap_disks(index, disks).await;
+            }
+        }
+        write(&cells, &[0, 1], "new", 70).await;
+        for index in [0, 1] {
+            cells.host(index).checkpoint(cells.tenant).await.expect("a checkpoint");
+        }
+        sleep(DETECTION_TIME).await;
+        cells.net.heal();
+
+        assert_eq!(verdicts(&cells).await, [None, None, has_other_history.then_some(Minority)]);
+        assert!(cells.group(2).await.space().get(&key("kept-2")).is_some());
+        if has_other_history {
+            replace(&cells, 2).await;
+        }
+        assert_eq!(contents(&cells.group(2).await), contents(&cells.group(0).await));
+    }
+}
+
 /// Rebuilds a replica as a cell does, without any request of a client.
 async fn replace(cells: &TestCells, index: usize) {
     let host = cells.host(index);
