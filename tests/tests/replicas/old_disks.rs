@@ -178,6 +178,35 @@ async fn return_after_recovery(fleet: &mut TestFleet) -> Result<()> {
     check_old_half_is_stopped(fleet, &config).await
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; run `cargo xtask test --system`"]
+async fn two_forced_recoveries_without_a_backup_share_no_revision() -> Result<()> {
+    let mut fleet = TestFleet::start(FleetOptions { cells: 1, demo: false, ..FleetOptions::default() })?;
+    let (client, cluster) = create(&fleet, 1).await?;
+    let config = kubeconfig(&client, &cluster).await?;
+    fleet.stop()?;
+    copy_directory(&fleet, 1, "store", "snapshot")?;
+    std::fs::remove_dir_all(fleet.data().join("backups"))?;
+
+    let mut last_used = 0;
+    for _ in 0..2 {
+        copy_directory(&fleet, 1, "snapshot", "store")?;
+        force_new_group(&fleet, 1, &cluster)?;
+        let _cell = LoneCells::start(&fleet, &[1])?;
+        let api = direct_client(&fleet, 1, &config)?;
+        let first = write(&api, "first", 1).await?;
+        ensure!(first > last_used, "revision {first} follows {last_used}");
+        last_used = write(&api, "more", 20).await?;
+    }
+    Ok(())
+}
+
+fn force_new_group(fleet: &TestFleet, cell: u8, cluster: &Cluster) -> Result<()> {
+    let config = config_path(fleet, cell);
+    run(fleet, &format!("cell recover --force-new-group --config {config} --cluster {}", cluster.id))
+        .map(drop)
+}
+
 async fn check_old_half_is_stopped(fleet: &TestFleet, config: &Kubeconfig) -> Result<()> {
     let _old_half = LoneCells::start(fleet, &[1, 2])?;
     for cell in [1, 2] {

@@ -22,6 +22,7 @@ use store_raft::RaftGroup;
 use tokio::time::{Instant, timeout};
 
 use crate::destination::DestinationState;
+use crate::recover::revision_of_time;
 use crate::{BackupService, OpenCluster, RestoreError, is_leader};
 
 /// Time that an opening replica waits for the backup store. It includes two managers that do not respond to a request for
@@ -209,12 +210,25 @@ impl BackupService {
             // A forged manifest pauses the backup again, unless the operator has rolled it back.
             let mut ops = vec![WriteOp::Delete { key: pause_key(), expect: KeyPrecondition::Any }];
             if last <= MAX_PLAUSIBLE_REVISION {
-                ops.push(WriteOp::skip_to(Revision(last.max(current.0) + MIN_REVISIONS_SKIPPED)));
+                let unused = Revision(last.max(current.0) + MIN_REVISIONS_SKIPPED);
+                ops.push(WriteOp::skip_to(unused.max(revision_of_time(self.clock.now()))));
             }
             self.write(group, ops).await?;
             tracing::warn!(tenant = %id, backup_revision = last, "the operator has accepted the replicas' state");
             Ok(())
         })
+    }
+
+    /// Makes a group that was just forced skip the revisions which an earlier recovery may have served without a backup.
+    /// Call it after [`BackupService::check_replica`], which would take a conflict for a gap afterwards.
+    ///
+    /// # Errors
+    /// Fails if the group cannot write.
+    pub fn skip_used_revisions<'a>(
+        &'a self,
+        group: &'a RaftGroup,
+    ) -> BoxFuture<'a, Result<(), RestoreError>> {
+        Box::pin(self.write(group, vec![WriteOp::skip_to(revision_of_time(self.clock.now()))]))
     }
 
     /// Stores the managers' notice for a cell whose replica was replaced. Does nothing in a fleet without backups.

@@ -81,5 +81,10 @@ pub fn recovered_state(
 /// Returns the revision at which a recovered cluster starts. It is at least the time in microseconds, so that
 /// a second recovery from the same backup also starts after everything that the first one served.
 fn first_revision(backed_up: Revision, now: Timestamp) -> Revision {
-    Revision((backed_up.0 + MIN_REVISIONS_SKIPPED).max(u64::try_from(now.as_microsecond()).unwrap_or(0)))
+    Revision(backed_up.0 + MIN_REVISIONS_SKIPPED).max(revision_of_time(now))
+}
+
+/// Returns the time in microseconds, which grows faster than any cluster's revision.
+pub(crate) fn revision_of_time(now: Timestamp) -> Revision {
+    Revision(u64::try_from(now.as_microsecond()).unwrap_or(0))
 }

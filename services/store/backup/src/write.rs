@@ -193,7 +193,8 @@ impl PendingFlush<'_> {
     /// that group's generation. The old group's later writes can then be restored only by their revisions.
     fn end_old_group(&mut self, start: TimedRevision) -> TimedRevision {
         let generations = &mut self.manifest.generations;
-        // A clock that is far behind must not hide the generations before the survivor's last revision.
+        // A clock that is far behind must not hide the generations before the survivor's last revision. This is an
+        // upper bound of that revision, because a recovery may skip more.
         let survivor = Revision(start.revision.0.saturating_sub(MIN_REVISIONS_SKIPPED));
         let shared = generations.iter().rfind(|generation| generation.first.revision <= survivor);
         let at_ms = shared.map_or(start.at_ms, |generation| start.at_ms.max(generation.first.at_ms));

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use crate::compressed::CompressibleEntries;
 use crate::ring::{EventRange, EventRing};
 use crate::space::{CollectionState, KeySpaceState, entry_cost};
-use crate::{KeySpace, KeySpaceLimits, Revision, StoreEvent, StoreKey, StoredEntry};
+use crate::{KeySpace, KeySpaceLimits, Revision, StoreEvent, StoreKey, StoredEntry, Term};
 
 /// Entries of several collections at one revision.
 pub type EntryMap = BTreeMap<StoreKey, Arc<StoredEntry>>;
@@ -70,6 +70,11 @@ impl KeySpace {
             state.collections.entry(key.collection).or_insert_with(empty).entries.insert(key.name, entry);
         }
         KeySpace::from_state(limits, state)
+    }
+
+    /// Returns false from [`KeySpace::from_entries`] until the first command. A checkpoint preserves the result.
+    pub fn has_applied_command(&self) -> bool {
+        self.read(|state| state.term != Term::default())
     }
 }
 

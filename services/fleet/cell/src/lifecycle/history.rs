@@ -36,7 +36,8 @@ pub(crate) fn stopped_for(cell: &CellState, id: ClusterId) -> Option<HistoryConf
     serde_json::from_slice(&cell.host.stop_record(id)?).ok()
 }
 
-/// Compares an existing replica with its backup, and stops it after a conflict. The caller holds the cluster lock.
+/// Compares an existing replica with its backup, and stops it after a conflict. Otherwise a group that was just forced
+/// moves on to unused revisions. The caller holds the cluster lock.
 ///
 /// A disk is exchanged between two starts, and a recovery needs lost cells. So most wakes cost no request.
 pub(crate) async fn check_before_serving(
@@ -52,7 +53,19 @@ pub(crate) async fn check_before_serving(
             cell.checked_histories.lock().insert(id);
         }
     }
-    enforce(cell, id).await
+    enforce(cell, id).await?;
+
+    let is_just_forced = cell.host.recovered_epoch(id).is_some() && !group.space().has_applied_command();
+    if is_just_forced
+        && is_active(cell)
+        && group.progress().is_none()
+        && cell.host.removal_reason(id).is_none()
+        && let Err(error) = cell.backups.skip_used_revisions(group).await
+    {
+        // A cluster on a full disk must still serve deletions.
+        tracing::warn!(tenant = %id, error = %base_error::chain(&error), "failed to skip the revisions of earlier recoveries");
+    }
+    Ok(())
 }
 
 /// Stops or releases a replica, according to its conflict and the safeguard's mode. The caller holds the cluster lock.
