@@ -201,6 +201,26 @@ async fn two_forced_recoveries_without_a_backup_share_no_revision() -> Result<()
     Ok(())
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; run `cargo xtask test --system`"]
+async fn an_unsigned_claim_of_a_recovery_stops_replicas_only_until_they_restart() -> Result<()> {
+    let mut fleet = TestFleet::start(FleetOptions { cells: 3, demo: false, ..FleetOptions::default() })?;
+    let (client, cluster) = create(&fleet, 3).await?;
+    let config = kubeconfig(&client, &cluster).await?;
+    write(&direct_client(&fleet, 3, &config)?, "before", 1).await?;
+    fleet.stop()?;
+
+    // The third cell claims a later epoch, but has no group that the others could join.
+    force_new_group(&fleet, 3, &cluster)?;
+    std::fs::remove_dir_all(cell_directory(&fleet, 3).join("store/checkpoints"))?;
+    let hostile = LoneCells::start(&fleet, &[3])?;
+    check_old_half_is_stopped(&fleet, &config).await?;
+    drop(hostile);
+
+    let _majority = LoneCells::start(&fleet, &[1, 2])?;
+    write(&direct_client(&fleet, 1, &config)?, "after", 1).await.map(drop)
+}
+
 fn force_new_group(fleet: &TestFleet, cell: u8, cluster: &Cluster) -> Result<()> {
     let config = config_path(fleet, cell);
     run(fleet, &format!("cell recover --force-new-group --config {config} --cluster {}", cluster.id))

@@ -64,7 +64,7 @@ pub use error::{HostError, WriteError};
 pub use group::RaftGroup;
 pub use host::{HostConfig, RaftHost, ShareProvider, destroy_set_aside};
 pub use key_file::{FixedKey, KeyFile};
-pub use membership::{AssignedCells, GroupMembers, MembershipError, RECOVERED_WITHOUT_REPLICA};
+pub use membership::{AssignedCells, GroupMembers, MembershipError};
 pub use offline::{OfflineHost, ReplayedReplica, ReplicaDiskUsage};
 pub use progress::ReplicaProgress;
 pub use read_index::ReadRule;

@@ -22,8 +22,8 @@ const NUMBER_BITS: u32 = 48;
 /// IDs below this are reserved for founders, of which a group has at most five.
 const FIRST_ADMITTED: u64 = 16;
 
-/// The start of the reason that a replica of an earlier epoch is given. It is part of the messages between cells.
-pub const RECOVERED_WITHOUT_REPLICA: &str = "the group was recovered without replica";
+/// The start of the reason that a replica of an earlier epoch is given.
+pub(crate) const RECOVERED_WITHOUT_REPLICA: &str = "the group was recovered without replica";
 
 /// A group's members according to one replica's applied log.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use fleet_cell_backup::HistoryConflict;
 use fleet_model::safeguards::{Safeguard, SafeguardMode};
 use fleet_pki::ReplicaGeneration;
-use store_raft::{HostError, PeerStatus, PeerTransport, RECOVERED_WITHOUT_REPLICA, RaftGroup};
+use store_raft::{HostError, PeerStatus, PeerTransport, RaftGroup};
 
 use crate::assignments::ClusterAssignment;
 use crate::state::CellState;
@@ -70,11 +70,6 @@ pub(crate) async fn check_before_serving(
 
 /// Stops or releases a replica, according to its conflict and the safeguard's mode. The caller holds the cluster lock.
 pub(crate) async fn enforce(cell: &CellState, id: ClusterId) -> Result<(), HostError> {
-    let removal = cell.host.removal_reason(id);
-    if is_active(cell) && removal.is_some_and(|reason| reason.starts_with(RECOVERED_WITHOUT_REPLICA)) {
-        cell.backups.set_conflict(id, Some(HistoryConflict::Replaced));
-    }
-
     let desired = cell.backups.conflict(id).filter(|conflict| must_stop(cell, *conflict));
     match desired {
         _ if desired == stopped_for(cell, id) => Ok(()),
@@ -103,7 +98,7 @@ pub(crate) fn forget(cell: &CellState, id: ClusterId) {
     cell.checked_histories.lock().remove(&id);
 }
 
-/// Looks for notices about the groups that this cell leads and that a recovery may have replaced. Never returns.
+/// Looks for notices about the leaders and the removed replicas that a recovery may have replaced. Never returns.
 pub(crate) async fn poll_notices(cell: Arc<CellState>) {
     loop {
         tokio::time::sleep(NOTICE_POLL_INTERVAL).await;
@@ -112,7 +107,11 @@ pub(crate) async fn poll_notices(cell: Arc<CellState>) {
             let group = hosted.group();
             group.leader_term().is_some() && (hosted.backup.is_failing() || has_lost_peer(&cell, group))
         });
-        let ids: Vec<ClusterId> = clusters.into_iter().map(|hosted| hosted.id()).collect();
+        let mut ids: Vec<ClusterId> = clusters.into_iter().map(|hosted| hosted.id()).collect();
+
+        // A peer's claim of a recovery is not signed, so only a notice makes that stop outlast the process.
+        let removed = cell.host.removed_replicas().into_iter().map(|(id, _)| id);
+        ids.extend(removed.filter(|id| stopped_for(&cell, *id).is_none()));
 
         for id in ids {
             if let Some(assignment) = cell.replicas.assignment(id).filter(|_| is_active(&cell)) {
@@ -132,7 +131,8 @@ pub(crate) fn findings(cell: &CellState) -> Vec<(ClusterId, String)> {
             "the safeguard was not enforced; `roadstead fleet cluster accept-state` ends this report"
         }
         HistoryConflict::Replaced => {
-            "it has stopped and will be deleted; if there was no recovery, run `roadstead fleet cluster accept-state`"
+            "it has stopped and will be deleted; `roadstead fleet safeguard set backup-history --mode report-only` \
+             lifts the stop"
         }
         _ => {
             "it has stopped; continue from the backup with `roadstead fleet cluster rebuild`, or from the replica with \

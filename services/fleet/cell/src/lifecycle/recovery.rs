@@ -142,7 +142,7 @@ impl CellState {
         let assignment = self.assignment_up_to(id, i64::MAX)?;
         let store_error = |error: HostError| to_status(error.into());
 
-        // A replica that a peer has wrongly declared replaced only needs to be released.
+        // A replaced replica is only released. It stops again if its notice is still in the bucket.
         let stopped_for = history::stopped_for(self, id);
         if stopped_for != Some(HistoryConflict::Replaced) {
             if stopped_for.is_none() {
