@@ -7,8 +7,11 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
 
 use base_ids::ClusterId;
+use tokio::sync::Semaphore;
 
 use crate::object_store::MAX_OBJECT_BYTES;
 use crate::{ObjectStore, PutCondition};
@@ -20,11 +23,18 @@ const TEMP_FILE: &str = ".unfinished";
 const AUDIT_LOCK_FILE: &str = ".audit-lock";
 const AUDIT_TEMP_FILE: &str = ".audit-unfinished";
 
+/// The same as for a request to a bucket. A network file system can hang for as long as its server is down.
+const TIMEOUT: Duration = Duration::from_secs(30);
+/// An operation that has timed out keeps its thread. A cell runs fewer than this on a file system that responds.
+const MAX_THREADS: usize = 256;
+
 /// An [`ObjectStore`] backed by a directory on a local or mounted file system.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct DirectoryStore {
     root: PathBuf,
     reserve_bytes: u64,
+    timeout: Duration,
+    threads: Arc<Semaphore>,
 }
 
 impl DirectoryStore {
@@ -32,18 +42,37 @@ impl DirectoryStore {
     /// less than `reserve_bytes` free on its file system: backups that share a disk with the write-ahead log
     /// must not use the space that the log needs.
     pub fn new(root: impl Into<PathBuf>, reserve_bytes: u64) -> DirectoryStore {
-        DirectoryStore { root: root.into(), reserve_bytes }
+        DirectoryStore {
+            root: root.into(),
+            reserve_bytes,
+            timeout: TIMEOUT,
+            threads: Arc::new(Semaphore::new(MAX_THREADS)),
+        }
     }
 
-    /// Runs `work` on a tenant's directory and adds the path to any error.
-    fn with_tenant_dir<T>(
+    /// Runs `work` on a tenant's directory and adds the path to any error. A system call cannot be interrupted, so it
+    /// gets a thread of its own. As in a bucket, a write that has timed out may still take effect.
+    fn with_tenant_dir<T: Send + 'static>(
         &self,
         tenant: ClusterId,
-        work: impl FnOnce(&Path) -> io::Result<T>,
+        work: impl FnOnce(&DirectoryStore, &Path) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
         let directory = self.root.join(tenant.to_string());
-        work(&directory)
-            .map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", directory.display())))
+        let path = directory.display().to_string();
+        let timed_out = || io::Error::new(io::ErrorKind::TimedOut, format!("{path} does not respond"));
+        let permit = self.threads.clone().try_acquire_owned().map_err(|_| timed_out())?;
+
+        let store = self.clone();
+        let (sender, receiver) = mpsc::channel();
+        #[expect(clippy::disallowed_methods, reason = "file I/O, for which the tenant's job waits")]
+        let spawned = std::thread::Builder::new().name("backup-io".to_owned()).spawn(move || {
+            let _permit = permit;
+            let _ = sender.send(work(&store, &directory));
+        });
+        spawned.map_err(io::Error::other)?;
+
+        let outcome = receiver.recv_timeout(self.timeout).map_err(|_| timed_out())?;
+        outcome.map_err(|error| io::Error::new(error.kind(), format!("{path}: {error}")))
     }
 
     /// Maps `NotFound` to `None`, but only if the root directory exists.
@@ -71,7 +100,10 @@ fn read_object(path: &Path) -> io::Result<Vec<u8>> {
 
 impl ObjectStore for DirectoryStore {
     fn get(&self, tenant: ClusterId, name: &str) -> io::Result<Option<Vec<u8>>> {
-        self.with_tenant_dir(tenant, |directory| self.ignore_not_found(read_object(&directory.join(name))))
+        let name = name.to_owned();
+        self.with_tenant_dir(tenant, move |store, directory| {
+            store.ignore_not_found(read_object(&directory.join(name)))
+        })
     }
 
     fn put(
@@ -81,16 +113,24 @@ impl ObjectStore for DirectoryStore {
         bytes: &[u8],
         condition: PutCondition<'_>,
     ) -> io::Result<bool> {
-        self.with_tenant_dir(tenant, |directory| {
-            let path = directory.join(name);
+        let name = name.to_owned();
+        let bytes = bytes.to_vec();
+        let must_be_absent = matches!(condition, PutCondition::Absent);
+        let expected = match condition {
+            PutCondition::Matches(content) => Some(content.to_vec()),
+            PutCondition::Any | PutCondition::Absent => None,
+        };
+
+        self.with_tenant_dir(tenant, move |store, directory| {
+            let path = directory.join(&name);
             // A write that does not grow the object may use the reserve. Otherwise retention could not free
             // any space.
-            if !matches!(condition, PutCondition::Matches(before) if before.len() >= bytes.len()) {
-                self.check_free_space(bytes.len())?;
+            if expected.as_ref().is_none_or(|before| before.len() < bytes.len()) {
+                store.check_free_space(bytes.len())?;
             }
 
             match fs::DirBuilder::new().mode(0o700).create(directory) {
-                Ok(()) => File::open(&self.root)?.sync_all()?,
+                Ok(()) => File::open(&store.root)?.sync_all()?,
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
                 Err(error) => return Err(error),
             }
@@ -105,12 +145,9 @@ impl ObjectStore for DirectoryStore {
             // thread.
             audit_lock.as_ref().unwrap_or(&directory_file).try_lock()?;
 
-            let condition_holds = match condition {
-                PutCondition::Any => true,
-                PutCondition::Absent => !path.try_exists()?,
-                PutCondition::Matches(expected) => {
-                    self.ignore_not_found(read_object(&path))?.as_deref() == Some(expected)
-                }
+            let condition_holds = match expected {
+                Some(expected) => store.ignore_not_found(read_object(&path))? == Some(expected),
+                None => !(must_be_absent && path.try_exists()?),
             };
 
             if condition_holds {
@@ -121,7 +158,7 @@ impl ObjectStore for DirectoryStore {
                     .create(true)
                     .truncate(true)
                     .open(&temp_path)?;
-                file.write_all(bytes)?;
+                file.write_all(&bytes)?;
                 file.sync_data()?;
                 fs::rename(&temp_path, &path)?;
                 directory_file.sync_all()?;
@@ -131,9 +168,9 @@ impl ObjectStore for DirectoryStore {
     }
 
     fn list(&self, tenant: ClusterId) -> io::Result<Vec<String>> {
-        self.with_tenant_dir(tenant, |directory| {
+        self.with_tenant_dir(tenant, move |store, directory| {
             let mut names = Vec::new();
-            for file in self.ignore_not_found(fs::read_dir(directory))?.into_iter().flatten() {
+            for file in store.ignore_not_found(fs::read_dir(directory))?.into_iter().flatten() {
                 names.extend(file?.file_name().into_string().ok().filter(|name| !name.starts_with('.')));
             }
             Ok(names)
@@ -141,24 +178,49 @@ impl ObjectStore for DirectoryStore {
     }
 
     fn delete(&self, tenant: ClusterId, name: &str) -> io::Result<()> {
-        self.with_tenant_dir(tenant, |directory| {
-            self.ignore_not_found(fs::remove_file(directory.join(name))).map(drop)
+        let name = name.to_owned();
+        self.with_tenant_dir(tenant, move |store, directory| {
+            store.ignore_not_found(fs::remove_file(directory.join(name))).map(drop)
         })
     }
 
     fn destroy(&self, tenant: ClusterId, secret_name: &str) -> io::Result<()> {
-        self.with_tenant_dir(tenant, |directory| {
+        let secret_name = secret_name.to_owned();
+        self.with_tenant_dir(tenant, move |store, directory| {
             if let Some(mut file) =
-                self.ignore_not_found(OpenOptions::new().write(true).open(directory.join(secret_name)))?
+                store.ignore_not_found(OpenOptions::new().write(true).open(directory.join(secret_name)))?
             {
                 let length = file.metadata()?.len();
                 io::copy(&mut io::Read::take(io::repeat(0), length), &mut file)?;
                 file.sync_data()?;
             }
-            match self.ignore_not_found(fs::remove_dir_all(directory))? {
-                Some(()) => File::open(&self.root)?.sync_all(),
+            match store.ignore_not_found(fs::remove_dir_all(directory))? {
+                Some(()) => File::open(&store.root)?.sync_all(),
                 None => Ok(()),
             }
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rustix::fs::{CWD, Mode, mkfifoat};
+
+    use super::*;
+
+    #[test]
+    fn a_hung_read_times_out_and_keeps_one_thread() {
+        let root = tempfile::tempdir().unwrap();
+        let tenant = ClusterId::generate();
+        let directory = root.path().join(tenant.to_string());
+        fs::create_dir(&directory).unwrap();
+        // Opening a named pipe blocks until it has a writer.
+        mkfifoat(CWD, directory.join("hung"), Mode::RWXU).unwrap();
+
+        let store =
+            DirectoryStore { timeout: Duration::from_millis(20), ..DirectoryStore::new(root.path(), 0) };
+        assert_eq!(store.get(tenant, "hung").unwrap_err().kind(), io::ErrorKind::TimedOut);
+        assert_eq!(store.threads.available_permits(), MAX_THREADS - 1);
+        fs::write(directory.join("hung"), "").unwrap();
     }
 }
