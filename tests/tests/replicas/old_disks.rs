@@ -221,6 +221,32 @@ async fn an_unsigned_claim_of_a_recovery_stops_replicas_only_until_they_restart(
     write(&direct_client(&fleet, 1, &config)?, "after", 1).await.map(drop)
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; run `cargo xtask test --system`"]
+async fn a_hibernated_cluster_renews_a_backup_that_was_rolled_back() -> Result<()> {
+    let fleet = TestFleet::start(FleetOptions { cells: 3, demo: false, ..FleetOptions::default() })?;
+    let (client, cluster) = create(&fleet, 3).await?;
+    let api = ApiClient::new(&kubeconfig(&client, &cluster).await?)?;
+    wait_for_backup(&fleet, &cluster, write(&api, "early", 1).await?).await?;
+    let manifest = fleet.data().join(format!("backups/{}/manifest", cluster.id));
+    let old_manifest = std::fs::read(&manifest)?;
+
+    let revision = write(&api, "late", 1).await?;
+    run(&fleet, "cluster hibernate blue --org acme --yes")?;
+    wait_for_backup(&fleet, &cluster, revision).await?;
+
+    // The replicas wake each other while they close, which also renews the backup.
+    eventually("a cell notices the old backup", async || {
+        let is_noticed = fleet.logs().contains("the backup is older than the hibernated cluster");
+        if !is_noticed && std::fs::read(&manifest)? != old_manifest {
+            std::fs::write(&manifest, &old_manifest)?;
+        }
+        Ok(is_noticed)
+    })
+    .await?;
+    wait_for_backup(&fleet, &cluster, revision).await.with_context(|| fleet.logs())
+}
+
 fn force_new_group(fleet: &TestFleet, cell: u8, cluster: &Cluster) -> Result<()> {
     let config = config_path(fleet, cell);
     run(fleet, &format!("cell recover --force-new-group --config {config} --cluster {}", cluster.id))

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use base_fair_cpu::TenantShare;
 use base_ids::ClusterId;
 use futures::future::BoxFuture;
+use store_mvcc::Revision;
 use store_raft::RaftGroup;
 use tenant_apiserver::ControlPlane;
 
@@ -42,6 +43,8 @@ pub trait CellReplicas: Send + Sync {
     /// Returns the cluster, after waking it if it is hibernated. A failure is logged, and gives `None`.
     fn get_or_wake(&self, id: ClusterId) -> BoxFuture<'_, Option<Arc<dyn OpenCluster>>>;
     fn is_hibernated(&self, id: ClusterId) -> bool;
+    /// Returns the hibernated clusters that were backed up to `destination`, each with its [`crate::required_revision`].
+    fn hibernated_with_backup(&self, destination: DestinationId) -> Vec<(ClusterId, Revision)>;
     /// Returns the hibernated clusters whose state is not known to be at `destination`.
     fn hibernated_without_backup(&self, destination: DestinationId) -> Vec<ClusterId>;
 }

@@ -66,6 +66,7 @@ pub use destination::DestinationId;
 pub use history::HistoryConflict;
 pub use jobs::ShareLookup;
 pub use keys::SAVED_KEYS_DIR;
+pub use maintenance::required_revision;
 pub use recover::{backed_up_keys, recovered_state};
 pub use rehearsal::{BackupReader, RecoveryPoint};
 pub use relay::BackupObjectService;
@@ -708,6 +709,7 @@ pub fn run(
             tasks.spawn(keys::fetch_keys(backups.clone(), manager_keys));
         }
         tasks.spawn(maintenance::prune(backups.clone(), cell.clone()));
+        tasks.spawn(maintenance::renew_outdated_backups(backups.clone(), cell.clone()));
         tasks.spawn(audit::run(backups.clone(), tasks.clone()));
         tasks.spawn(maintenance::wake_clusters_without_backup(backups.clone(), cell.clone()));
         loop {

@@ -1,13 +1,14 @@
 //! Slow background work on the backups of clusters that write nothing: expiry, and the backup of clusters
-//! that hibernated without one.
+//! that hibernated without one or have lost it.
 //!
-//! Both decide from memory whether a cluster has work, so that an idle cluster causes no requests.
+//! While there is no work, the rate of requests does not grow with the number of clusters.
 
 use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use base_ids::ClusterId;
+use store_mvcc::{KeySpace, Revision};
 use tokio::time::Instant;
 
 use crate::{BackupService, CellReplicas, RestoreError};
@@ -19,6 +20,8 @@ const PRUNE_INTERVAL: Duration = Duration::from_secs(3600);
 const WAKE_INTERVAL: Duration = Duration::from_secs(900);
 /// Time between two wakes. Each cluster stays open for some minutes, so this bounds the additional memory.
 const WAKE_SPACING: Duration = Duration::from_secs(1);
+/// Interval at which a cell reads the manifest of one hibernated cluster. An emptied store is noticed within a minute.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Applies the retention policy to the backups of this cell's clusters, without waking them. A backup is read
 /// once after the start, once after it was written, and when a generation expires. Never returns.
@@ -94,4 +97,49 @@ pub(crate) async fn wake_clusters_without_backup(backups: Arc<BackupService>, ce
         }
         (searched_for, next_search) = (Some(current), Instant::now() + WAKE_INTERVAL);
     }
+}
+
+/// Returns the revision that a backup must have reached to contain the state of `space`.
+pub fn required_revision(space: &KeySpace) -> Revision {
+    space.last_change_where(tenant_restore::is_backed_up)
+}
+
+/// Wakes the hibernated clusters whose backup was rolled back or deleted. That rarely happens to one backup alone, so it
+/// samples them in turn, and reads all after a bad sample. Never returns.
+pub(crate) async fn renew_outdated_backups(backups: Arc<BackupService>, cell: Arc<dyn CellReplicas>) {
+    let mut sampled = None;
+    loop {
+        tokio::time::sleep(SAMPLE_INTERVAL).await;
+        let Some(destination) = backups.destination_id() else { continue };
+        let clusters = cell.hibernated_with_backup(destination);
+        let next = clusters.iter().min_by_key(|(id, _)| (Some(*id) <= sampled, *id));
+        let Some(&(id, required)) = next else { continue };
+        sampled = Some(id);
+        if !is_outdated(&backups, id, required).await {
+            continue;
+        }
+
+        // The status counts them as failing until their turn.
+        let mut outdated = Vec::new();
+        for (id, required) in clusters {
+            if is_outdated(&backups, id, required).await && cell.is_hibernated(id) {
+                tracing::warn!(tenant = %id, "the backup is older than the hibernated cluster; waking the cluster");
+                backups.closed_behind.lock().entry(id).or_insert_with(Instant::now);
+                outdated.push(id);
+            }
+        }
+        for id in outdated {
+            drop(cell.get_or_wake(id).await);
+            tokio::time::sleep(WAKE_SPACING).await;
+        }
+
+        // Whoever can write to the store must not be able to keep all clusters awake.
+        tokio::time::sleep(WAKE_INTERVAL).await;
+    }
+}
+
+/// Returns true if the backup is missing, or is readable and ends before `required`.
+async fn is_outdated(backups: &BackupService, id: ClusterId, required: Revision) -> bool {
+    let windows = backups.run_blocking(&backups.flushes, Some(id), move |store| store.windows(id)).await;
+    windows.is_ok_and(|windows| windows.last().is_none_or(|window| window.last.revision < required))
 }

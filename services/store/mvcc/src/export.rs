@@ -52,6 +52,16 @@ impl KeySpace {
         (changes.decompress(), ExportedEntries(collections))
     }
 
+    /// Returns the revision of the last change to the collections that `include` accepts, or of a later recovery.
+    pub fn last_change_where(&self, include: fn(&str) -> bool) -> Revision {
+        self.read(|state| {
+            let collections = state.collections.iter().filter(|(name, _)| include(name));
+            let changes = collections
+                .map(|(_, collection)| collection.ring.newest().unwrap_or(collection.ring.complete_after));
+            changes.fold(state.history_starts, Revision::max)
+        })
+    }
+
     /// Returns all current entries.
     pub fn entries(&self) -> EntryMap {
         let (_, entries) = self.export(Revision(u64::MAX), |_| true);

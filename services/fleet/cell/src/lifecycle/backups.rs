@@ -5,6 +5,7 @@ use std::sync::Arc;
 use base_ids::ClusterId;
 use fleet_cell_backup::{CellReplicas, DestinationId, OpenCluster};
 use futures::future::BoxFuture;
+use store_mvcc::Revision;
 
 use crate::state::CellState;
 
@@ -32,6 +33,13 @@ impl CellReplicas for BackupReplicas {
 
     fn is_hibernated(&self, id: ClusterId) -> bool {
         self.0.is_hibernated(id)
+    }
+
+    fn hibernated_with_backup(&self, destination: DestinationId) -> Vec<(ClusterId, Revision)> {
+        self.0.replicas.select(|id, replica| {
+            let cluster = replica.state.hibernated().filter(|_| !id.is_canary())?;
+            (cluster.backed_up_to() == Some(destination)).then(|| (id, cluster.backup_revision()))
+        })
     }
 
     fn hibernated_without_backup(&self, destination: DestinationId) -> Vec<ClusterId> {

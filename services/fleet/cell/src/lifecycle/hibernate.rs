@@ -222,6 +222,7 @@ async fn close(shared: &CellState, hosted: &HostedCluster, stub: &[u8], due_ms: 
         bytes: usage.bytes,
         keys: usage.keys,
         backed_up_to,
+        backup_revision: fleet_cell_backup::required_revision(space).0,
     };
 
     match shared.host.hibernate(id, &serde_json::to_vec(&summary).unwrap_or_default(), stub).await {

@@ -8,6 +8,7 @@ use fleet_cell_backup::DestinationId;
 use fleet_rpc::ClusterReport;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use store_mvcc::Revision;
 use tenant_apiserver::HibernationStub;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
@@ -45,6 +46,9 @@ pub(crate) struct StubSummary {
     /// The backup destination that had all of the cluster's changes when it was closed.
     #[serde(default)]
     pub(crate) backed_up_to: Option<DestinationId>,
+    /// See [`fleet_cell_backup::required_revision`]. It is 0 in a stub of release 0.1.0.
+    #[serde(default)]
+    pub(crate) backup_revision: u64,
 }
 
 /// A decrypted hibernation stub with its TLS configuration.
@@ -72,6 +76,11 @@ impl HibernatedCluster {
     /// Returns the backup destination that has the cluster's current state, if one is known to have it.
     pub(crate) fn backed_up_to(&self) -> Option<DestinationId> {
         self.summary.backed_up_to
+    }
+
+    /// Returns the revision that a current backup has reached.
+    pub(crate) fn backup_revision(&self) -> Revision {
+        Revision(self.summary.backup_revision)
     }
 
     /// Returns the report for the manager. The figures date from when the cluster was closed.
