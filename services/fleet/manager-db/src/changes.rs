@@ -12,7 +12,7 @@ use base_ids::{CellId, ClusterId, OrgId};
 use sqlx::AssertSqlSafe;
 use tokio::sync::{Mutex, Notify};
 
-use super::postgres::CallLimit;
+use super::call_limit::CallLimit;
 use super::statement::DbPool;
 use super::{CountRow, DbError, DbRow, FromDbRow, ManagerDb, from_row, sql};
 
@@ -89,7 +89,7 @@ impl ManagerDb {
             }
             DbPool::Postgres(pool) => {
                 let install = sqlx::Executor::execute(pool, include_str!("changes_postgres.sql"));
-                CallLimit::new(pool).apply(Box::pin(async move { Ok(install.await?) })).await?;
+                CallLimit::new(Some(pool)).apply(Box::pin(async move { Ok(install.await?) })).await?;
             }
         }
         Ok(())

@@ -10,6 +10,7 @@ mod accounts;
 mod audit;
 mod backup_access;
 mod backup_verification;
+mod call_limit;
 mod cells;
 mod changes;
 mod clock;
@@ -368,7 +369,7 @@ impl ManagerDb {
                 })?;
                 postgres::check_sessions(&pool).await?;
                 let migrated = tokio::time::timeout(MIGRATION_TIMEOUT, migrator.run(&pool)).await;
-                migrated.map_err(|_| postgres::no_response(MIGRATION_TIMEOUT))?.map_err(migrate_error)?;
+                migrated.map_err(|_| call_limit::no_response(MIGRATION_TIMEOUT))?.map_err(migrate_error)?;
                 statement::DbPool::Postgres(postgres::PostgresPool::new(pool))
             }
         };

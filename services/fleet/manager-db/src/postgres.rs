@@ -1,17 +1,15 @@
-//! The connections to PostgreSQL, and the deadlines of the calls on them. Start at [`PostgresPool::listen`].
+//! The connections to PostgreSQL. Start at [`PostgresPool::listen`].
 //!
 //! sqlx has neither timeouts nor TCP keep-alive, so a call to a machine that has vanished would wait forever. A short
 //! deadline for every call would also end the slow statements of a healthy server. One connection therefore probes the
 //! server, and its failure ends all running calls and replaces all connections.
 //!
-//! Not here: SQLite, whose disk the manager's disk probe watches.
+//! Not here: the deadline of each call (`call_limit`).
 
-use std::io;
 use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fleet_manager_shares::Job;
 use futures::future::BoxFuture;
 use parking_lot::RwLock;
 use sqlx::postgres::{PgConnectOptions, PgListener, PgPool, PgPoolOptions};
@@ -19,14 +17,8 @@ use sqlx::{Executor, Row};
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout, timeout_at};
 
+use crate::call_limit::{CallLimit, no_response, unavailable};
 use crate::{ACQUIRE_TIMEOUT, DbError, MAX_CONNECTIONS};
-
-/// Time limit for a statement or commit of a request. The client then gets an error before its own 30 s are over.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
-/// The same for background work, which reads all clusters or deletes a day of rows.
-const BACKGROUND_TIMEOUT: Duration = Duration::from_secs(120);
-/// Time limit for dumping one table.
-pub(crate) const BULK_TIMEOUT: Duration = Duration::from_secs(3600);
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 /// The probe takes no lock and reads no page, so even a busy server responds much sooner.
@@ -39,45 +31,6 @@ const LIMIT_IDLE_TRANSACTIONS: &str = "SET idle_in_transaction_session_timeout =
 /// A pool whose connections can all be replaced at once. Clones share it.
 #[derive(Debug, Clone)]
 pub(crate) struct PostgresPool(Arc<RwLock<PgPool>>);
-
-/// The conditions that end a call. The default has none.
-#[derive(Clone, Default)]
-pub(crate) struct CallLimit(Option<(PgPool, Duration)>);
-
-impl CallLimit {
-    /// Returns the limit for the current task's calls on a connection of `pool`.
-    pub(crate) fn new(pool: &PgPool) -> CallLimit {
-        let limit = if Job::current().is_some() { REQUEST_TIMEOUT } else { BACKGROUND_TIMEOUT };
-        CallLimit(Some((pool.clone(), limit)))
-    }
-
-    pub(crate) fn with_timeout(self, limit: Duration) -> CallLimit {
-        CallLimit(self.0.map(|(pool, _)| (pool, limit)))
-    }
-
-    /// Makes `call` fail with `Busy` once its time is over or its pool is replaced. It may still take effect.
-    pub(crate) fn apply<'a, T: Send + 'a>(
-        self,
-        call: BoxFuture<'a, Result<T, DbError>>,
-    ) -> BoxFuture<'a, Result<T, DbError>> {
-        let Some((pool, limit)) = self.0 else { return call };
-        Box::pin(async move {
-            tokio::select! {
-                biased;
-                outcome = timeout(limit, call) => outcome.unwrap_or_else(|_| Err(no_response(limit))),
-                () = pool.close_event() => Err(unavailable("the connection was lost")),
-            }
-        })
-    }
-}
-
-pub(crate) fn no_response(limit: Duration) -> DbError {
-    unavailable(&format!("no response within {limit:?}"))
-}
-
-fn unavailable(reason: &str) -> DbError {
-    DbError::Busy(io::Error::other(reason).into())
-}
 
 pub(crate) async fn connect(url: &str) -> Result<PgPool, sqlx::Error> {
     // PgBouncer refuses the parameter `extra_float_digits`, and no column has floats.
@@ -96,7 +49,7 @@ pub(crate) async fn connect(url: &str) -> Result<PgPool, sqlx::Error> {
 /// Fails with `SharedSessions` behind a pooler in transaction mode. There, two connections get the same server process,
 /// or one connection gets several. The migrator's lock would then never be released.
 pub(crate) fn check_sessions(pool: &PgPool) -> BoxFuture<'_, Result<(), DbError>> {
-    CallLimit::new(pool).apply(Box::pin(async move {
+    CallLimit::new(Some(pool)).apply(Box::pin(async move {
         let mut connections = [pool.acquire().await?, pool.acquire().await?];
         let mut processes: Vec<i32> = Vec::new();
         for index in [0, 0, 1, 0] {
@@ -169,27 +122,5 @@ async fn receive_and_probe(mut listener: PgListener, channel: &str, hint: &Notif
             hint.notify_one();
         }
         probe(&mut listener).await?;
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use fleet_manager_shares::Party;
-
-    use super::*;
-
-    #[tokio::test(start_paused = true)]
-    async fn a_call_ends_at_its_deadline_or_with_its_pool() {
-        let pool = PgPoolOptions::new().connect_lazy_with(PgConnectOptions::new());
-        let time_to_fail = || async {
-            let started = Instant::now();
-            let outcome = CallLimit::new(&pool).apply::<()>(Box::pin(std::future::pending())).await;
-            assert!(matches!(outcome, Err(DbError::Busy(_))));
-            started.elapsed().as_secs()
-        };
-
-        assert_eq!(time_to_fail().await, BACKGROUND_TIMEOUT.as_secs());
-        assert_eq!(Job::new(Party::System).run(time_to_fail()).await, REQUEST_TIMEOUT.as_secs());
-        assert_eq!(tokio::join!(time_to_fail(), close(pool.clone())).0, 0);
     }
 }

@@ -11,13 +11,14 @@ use std::borrow::Cow;
 
 use base_clock::Timestamp;
 use base_ids::{CellId, ClusterId, FleetId, NodePoolId, OperationId, OrgId, Slug, UserId};
-use futures::TryStreamExt;
 use futures::future::BoxFuture;
+use futures::{TryFutureExt, TryStreamExt};
 use sqlx::postgres::PgPool;
 use sqlx::sqlite::SqlitePool;
 use sqlx::{Postgres, Sqlite, Transaction};
 
-use super::postgres::{BULK_TIMEOUT, CallLimit, PostgresPool};
+use super::call_limit::{BULK_TIMEOUT, CallLimit};
+use super::postgres::PostgresPool;
 use super::turns::{Access, OpenTransaction};
 use super::{DbError, DbRow, FromDbRow, ManagerDb};
 
@@ -45,8 +46,8 @@ impl DbPool {
 impl DbPool<PgPool> {
     fn limit(&self) -> CallLimit {
         match self {
-            DbPool::Sqlite { .. } => CallLimit::default(),
-            DbPool::Postgres(pool) => CallLimit::new(pool),
+            DbPool::Sqlite { .. } => CallLimit::new(None),
+            DbPool::Postgres(pool) => CallLimit::new(Some(pool)),
         }
     }
 }
@@ -267,11 +268,11 @@ impl ManagerDb {
         Box::pin(self.turns.run(Access::Write, move |turn| {
             Box::pin(async move {
                 Ok(match &pool {
-                    DbPool::Sqlite { writer, .. } => DbTransaction::Sqlite(OpenTransaction::new(
-                        begin_on_sqlite(writer).await?,
-                        turn,
-                        limit,
-                    )),
+                    DbPool::Sqlite { writer, .. } => {
+                        let transaction =
+                            limit.clone().apply(Box::pin(begin_on_sqlite(writer).err_into())).await?;
+                        DbTransaction::Sqlite(OpenTransaction::new(transaction, turn, limit))
+                    }
                     DbPool::Postgres(pool) => {
                         let transaction = begin_on_postgres(pool, "BEGIN", limit.clone()).await?;
                         DbTransaction::Postgres(OpenTransaction::new(transaction, turn, limit))
@@ -288,7 +289,8 @@ impl ManagerDb {
             Box::pin(async move {
                 Ok(match &pool {
                     DbPool::Sqlite { readers, .. } => {
-                        DbTransaction::Sqlite(OpenTransaction::new(readers.begin().await?, turn, limit))
+                        let transaction = limit.clone().apply(Box::pin(readers.begin().err_into())).await?;
+                        DbTransaction::Sqlite(OpenTransaction::new(transaction, turn, limit))
                     }
                     DbPool::Postgres(pool) => {
                         // A dump looks idle while it reads the rows in the socket's buffer. It holds no row locks.

@@ -11,7 +11,7 @@ use futures::future::BoxFuture;
 use sqlx::{Database, Transaction};
 use tokio::sync::oneshot;
 
-use crate::postgres::CallLimit;
+use crate::call_limit::CallLimit;
 use crate::{ACQUIRE_TIMEOUT, DbError};
 
 /// The statements and transactions that tenants run at once. Each transaction may use a second connection.
