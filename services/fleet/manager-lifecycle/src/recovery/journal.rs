@@ -221,6 +221,9 @@ pub(super) async fn replay_missing(
         newest,
         "the database is older than the journal in the bucket; replaying the journal"
     );
+    if let Some(gaps) = describe_gaps(base, &segments) {
+        tracing::warn!("{gaps}");
+    }
     entries.extend(bucket.read_segments(fleet, segments).await?);
 
     let mut tx = db.begin().await?;
@@ -233,4 +236,24 @@ pub(super) async fn replay_missing(
     }
     tx.commit().await?;
     Ok(true)
+}
+
+/// Returns a warning if `segments` skip a number after `base`. It is no error, because a failed upload also skips one.
+pub fn describe_gaps(base: i64, segments: &[i64]) -> Option<String> {
+    let mut numbers = [&[base], segments].concat();
+    numbers.sort_unstable();
+    let gaps: Vec<String> = numbers
+        .windows(2)
+        .filter(|pair| pair[1] - pair[0] > 1)
+        .map(|pair| format!("between segments {} and {}", pair[0], pair[1]))
+        .collect();
+
+    (!gaps.is_empty()).then(|| {
+        format!(
+            "the journal has a gap {}. That is harmless after failed uploads. If the bucket was rolled back or objects \
+             were deleted, changes are lost; see \"Check access after a recovery\" in \
+             docs/operations/disaster-recovery.md",
+            gaps.join(", ")
+        )
+    })
 }

@@ -12,8 +12,8 @@ use fleet_manager_core::secret;
 use fleet_manager_db::owner::{self, Takeover};
 use fleet_manager_db::recovery::{self, FormerCell};
 use fleet_manager_db::{DatabaseUrl, ManagerDb, NewToken, dump};
-use fleet_manager_lifecycle::recovery::RecoveryError;
 use fleet_manager_lifecycle::recovery::bucket::{DumpName, ManagerBucket};
+use fleet_manager_lifecycle::recovery::{RecoveryError, journal};
 use fleet_model::Role;
 use fleet_model::recovery::RecoveringCluster;
 use futures::future::{BoxFuture, join_all};
@@ -133,6 +133,7 @@ fn recover<'a>(
 
         let segments = bucket.segments_after(name.fleet, name.segment).await?;
         let newest = segments.iter().copied().fold(name.segment, i64::max);
+        let mut warnings = Vec::from_iter(journal::describe_gaps(name.segment, &segments));
         let entries = bucket.read_segments(name.fleet, segments).await?;
         let journal_entries = entries.len();
         let change_times =
@@ -140,7 +141,6 @@ fn recover<'a>(
         let last_change_at = change_times.fold(name.created_at, Timestamp::max);
 
         let newer_dumps = bucket.dumps(Some(name.fleet)).await?;
-        let mut warnings = Vec::new();
         for dump in newer_dumps.iter().take_while(|dump| **dump != name) {
             warnings.push(format!("the newer dump {} was skipped", dump.path()));
         }

@@ -390,6 +390,28 @@ async fn recovery_refuses_what_it_cannot_restore(site: &mut Site) {
     db.close().await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_recovery_names_a_gap_in_the_journal() {
+    let mut site = Site::new(None);
+    let config = site.config(None);
+    let harness = Harness::start_with(config.clone()).await;
+    let state = &harness.manager.state;
+    eventually("the first dump", async || !objects(&config, "dumps").is_empty()).await;
+    harness.organization("lost").await;
+    journal::sync(state).await.unwrap();
+    let lost = objects(&config, "journal").pop().unwrap();
+    harness.organization("kept").await;
+    journal::sync(state).await.unwrap();
+    let now = harness.now();
+    harness.stop().await;
+
+    fs::remove_file(&lost).unwrap();
+    let recovered = recover_fleet(&site.config(Some(&config)), RecoverOptions::default(), now).await.unwrap();
+    let number: i64 = lost.file_name().unwrap().to_str().unwrap().parse().unwrap();
+    let expected = format!("a gap between segments {} and {}.", number - 1, number + 1);
+    assert!(recovered.warnings.concat().contains(&expected), "{:?}", recovered.warnings);
+}
+
 async fn lost_cells_are_removed_and_their_clusters_wait(site: &mut Site) {
     let config = site.config(None);
     let harness = Harness::start_with(config.clone()).await;
