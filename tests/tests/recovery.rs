@@ -84,6 +84,10 @@ impl RecoveryLab {
         self.run("cluster hibernate solo --org acme --yes")?;
         wait_for_status(&valid, 503).await?;
         self.run("cluster wake solo --org acme")?;
+
+        let brake = self.fleet.client()?.fleet_status().await?.brake;
+        ensure!(brake.is_some(), "the loss of the dumps was not noticed");
+        self.run("fleet brake release")?;
         Ok((valid, revoked))
     }
 

@@ -253,6 +253,11 @@ impl ManagerDb {
         self.run(sql("UPDATE journal_state SET last_backup_ms = $1").bind(now)).await.map(drop)
     }
 
+    /// Records that the backup store has no dump yet, which makes one due.
+    pub async fn forget_backup(&self) -> Result<(), DbError> {
+        self.run(sql("UPDATE journal_state SET last_backup_ms = NULL")).await.map(drop)
+    }
+
     /// Raises the change count above `count`, which ends the handling of a restore.
     pub async fn raise_change_count(&self, count: i64) -> Result<(), DbError> {
         let update = sql("UPDATE journal_state SET change_count = $1 + 1 WHERE change_count <= $1");

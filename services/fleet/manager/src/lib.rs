@@ -288,6 +288,8 @@ async fn start_manager(
         return Manager::start(core.config.clone(), clock, &tasks).await;
     };
 
+    fleet_manager_recovery::disaster_recovery::backups::check_store_at_start(&lifecycle).await;
+
     let operations = OperationsState::new(lifecycle.clone());
     let api = ApiState {
         identity: IdentityState::new(core.clone())?,

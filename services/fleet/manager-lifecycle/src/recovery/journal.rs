@@ -59,7 +59,7 @@ pub async fn wait_until_current(state: &LifecycleState) -> Result<Freshness, DbE
         if tokio::time::Instant::now() > deadline {
             return Ok(Freshness::Outdated);
         }
-        if !state.recovery.is_failing.load(Ordering::SeqCst) {
+        if !is_failing(state) {
             state.recovery.wake.notify_one();
         }
         freshness = Freshness::CaughtUp;
@@ -72,6 +72,11 @@ pub async fn wait_until_current(state: &LifecycleState) -> Result<Freshness, DbE
 pub fn is_verified(state: &LifecycleState, created_at: Timestamp) -> bool {
     state.recovery.is_verified.load(Ordering::SeqCst)
         || created_at.as_second() >= state.recovery.started_at.as_second()
+}
+
+/// Returns true if the last attempt to read or write the journal has failed.
+pub fn is_failing(state: &LifecycleState) -> bool {
+    state.recovery.is_failing.load(Ordering::SeqCst)
 }
 
 /// Returns true if this manager has already reacted to a restore, by ending all sessions.
@@ -94,7 +99,7 @@ pub async fn check_current(state: &LifecycleState) -> Result<(), DbError> {
 /// Waits briefly until committed changes are in the bucket. It does not wait for a bucket that is failing.
 pub fn flush(state: &Arc<LifecycleState>) -> BoxFuture<'_, ()> {
     Box::pin(async move {
-        if state.recovery.bucket.is_none() || state.recovery.is_failing.load(Ordering::SeqCst) {
+        if state.recovery.bucket.is_none() || is_failing(state) {
             return;
         }
         let (shared, (done, finished)) = (state.clone(), tokio::sync::oneshot::channel::<()>());

@@ -3,6 +3,7 @@
 use std::collections::HashSet;
 use std::time::Duration;
 
+use base_clock::Timestamp;
 use base_ids::FleetId;
 use fleet_manager_core::safeguards;
 use fleet_manager_lifecycle::LifecycleState;
@@ -10,6 +11,7 @@ use fleet_manager_lifecycle::recovery::bucket::{DumpName, ManagerBucket};
 use fleet_manager_lifecycle::recovery::{RecoveryError, journal, last_backup_at, use_active_key};
 use fleet_model::recovery::ManagerBackup;
 use fleet_model::safeguards::Safeguard;
+use futures::TryFutureExt;
 use futures::future::BoxFuture;
 
 const BACKUP_INTERVAL: Duration = Duration::from_secs(3600);
@@ -17,12 +19,45 @@ const BACKUP_INTERVAL: Duration = Duration::from_secs(3600);
 /// Interval between checks whether a backup is due, and between attempts after a failure.
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
+const LOSS_REASON: &str = "backups of the database have disappeared from the backup store; check that it is mounted, \
+     or find out what has deleted them";
+
+/// Applies the brake if the store lacks the last dump, as an unmounted volume does. Call it before this manager stores
+/// its settings, and before it can purge a cluster. [`replace_lost_dump`] makes up for a failure.
+pub fn check_store_at_start(state: &LifecycleState) -> BoxFuture<'_, ()> {
+    Box::pin(async move {
+        let Some((bucket, fleet)) = &state.recovery.bucket else { return };
+        let is_new_store = state.settings().backup.as_ref().map(|backup| &backup.url)
+            != state.config.backup.as_ref().map(|backup| &backup.url);
+
+        let check = async {
+            let recorded = last_backup_at(state).await?;
+            if is_new_store {
+                state.db.forget_backup().await?;
+            } else if !journal::is_failing(state)
+                && !has_last_dump(&bucket.dumps(Some(*fleet)).await?, recorded)
+            {
+                safeguards::report_mistake(state, Safeguard::BackupHistory, LOSS_REASON).await;
+            }
+            Ok::<(), RecoveryError>(())
+        };
+        if let Err(error) = check.await {
+            tracing::warn!(error = %base_error::chain(&error), "failed to look for the last dump; will retry");
+        }
+    })
+}
+
+fn has_last_dump(dumps: &[DumpName], recorded: Option<Timestamp>) -> bool {
+    dumps.iter().map(|dump| dump.created_at).max() >= recorded
+}
+
 /// Takes the hourly backups. Never returns if the manager has a bucket. Run it under a lease.
 pub(super) async fn run(state: &LifecycleState) {
     let mut is_failing = false;
     let mut known_dump = None;
     while state.recovery.bucket.is_some() {
-        let outcome = back_up_if_due(state).await.and(replace_lost_dump(state, &mut known_dump).await);
+        // A new dump would hide a loss, so the comparison comes first.
+        let outcome = replace_lost_dump(state, &mut known_dump).and_then(|()| back_up_if_due(state)).await;
         if let (Err(error), false) = (&outcome, is_failing) {
             tracing::error!(error = %base_error::chain(error), "failed to back up the database; will retry");
         }
@@ -33,7 +68,7 @@ pub(super) async fn run(state: &LifecycleState) {
 }
 
 /// Writes a dump if the bucket lacks the last one, or a later segment of the journal. `known` is the newest dump of the
-/// previous call. A loss since then means that the bucket was emptied or rolled back, with the clusters' backups.
+/// previous call. A loss means that the bucket was emptied or rolled back, with the clusters' backups.
 pub async fn replace_lost_dump(
     state: &LifecycleState,
     known: &mut Option<DumpName>,
@@ -50,18 +85,13 @@ pub async fn replace_lost_dump(
     let dumped_segment = dumps.first().map_or(0, |dump| dump.segment);
     let has_all_segments =
         needed.iter().all(|segment| *segment <= dumped_segment || stored.contains(segment));
-    if has_all_segments && dumps.iter().map(|dump| dump.created_at).max() >= recorded {
+    if recorded.is_none() || (has_all_segments && has_last_dump(&dumps, recorded)) {
         *known = dumps.first().copied();
         return Ok(());
     }
 
-    // At a manager's start, the operator may just have chosen another bucket.
-    if known.take().is_none() {
-        return back_up(state).await.map(drop);
-    }
-    let reason =
-        "backups of the database have disappeared from the backup store; find out what has deleted them";
-    safeguards::report_mistake(state, Safeguard::BackupHistory, reason).await;
+    *known = None;
+    safeguards::report_mistake(state, Safeguard::BackupHistory, LOSS_REASON).await;
     back_up(state).await?;
     Ok(crate::backup_verification::verify_sample(state).await?)
 }

@@ -220,6 +220,24 @@ async fn a_lost_dump_or_journal_is_replaced_and_applies_the_brake() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_empty_store_at_a_start_applies_the_brake_unless_its_url_is_new() {
+    let mut site = Site::new(None);
+    let first = site.config(None);
+    let second = ManagerConfig { backup: site.config(None).backup, ..first.clone() };
+    for (config, expected) in [(&first, false), (&second, false), (&second, true)] {
+        let harness = Harness::start_with(config.clone()).await;
+        let state = &harness.manager.state;
+        assert_eq!(state.settings().is_brake_applied(), expected);
+        eventually("a dump", async || last_backup_at(state).await.unwrap().is_some()).await;
+        assert_eq!(state.settings().is_brake_applied(), expected);
+        harness.stop().await;
+        if !expected {
+            std::fs::remove_dir_all(bucket(config).join("manager/dumps")).unwrap();
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_much_shorter_retention_applies_the_brake() {
     let mut site = Site::new(None);
     let mut config = site.config(None);
