@@ -107,6 +107,7 @@ impl RotationLab {
             data.join("manager.yaml").display()
         ))?;
         self.fleet.restart()?;
+        self.run("fleet brake release")?;
         for (name, _) in &self.written {
             let path = format!("{CONFIG_MAPS}/{name}");
             wait_until(name, async || self.api.get(&path).await.map(|_| true)).await?;

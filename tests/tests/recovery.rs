@@ -248,6 +248,7 @@ impl RecoveryLab {
         ensure!(unconfirmed.contains("in force") && unconfirmed.contains("acme/broken"), "{unconfirmed}");
         wait_for_status(&shop, 401).await.context("a revocation after the recovery")?;
 
+        self.run("fleet brake release")?;
         self.run("cluster delete broken --org acme --purge --yes")?;
         self.wait_for_output("fleet recovery-status", "clusters left to restore: 0").await
     }

@@ -93,7 +93,7 @@ fn recovery_is_refused(lab: &CopyLab) -> Result<()> {
     lab.configure_manager("copy", PRODUCTION)?;
     let recover = format!("{ISOLATED} fleet recover --config copy.yaml --cells-lost");
     expect_refusal(lab.run("copy", &recover), "add --take-over")?;
-    let forced = format!("{recover} --take-over --ignore-running-cells");
+    let forced = format!("{recover} --take-over");
     expect_refusal(lab.run("copy", &forced), "has responded through the bucket")
 }
 
@@ -127,7 +127,7 @@ async fn forced_recovery_is_not_applied(lab: &CopyLab, api: &ApiClient) -> Resul
     lab.start("manager", "routed")?;
     lab.wait_for_log("routed", "no cell or gateway calls this manager").await?;
 
-    let options = "--config copy.yaml --cells-lost --take-over --ignore-running-cells";
+    let options = "--config copy.yaml --cells-lost --take-over";
     lab.run("copy", &format!("{ISOLATED} fleet recover {options}"))?;
     lab.start(&format!("{ISOLATED} manager"), "copy")?;
     lab.wait_for_log("copy", "backed up the database").await?;

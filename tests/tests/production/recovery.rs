@@ -150,6 +150,7 @@ pub fn everything_but_the_bucket_is_lost(fleet: &mut ProductionFleet) -> Result<
     guide::add_second_manager(lab)?;
     guide::sign_in(lab)?;
     guide::join_members(lab)?;
+    lab.run("roadstead fleet brake release")?;
     changes.check(fleet, disaster)
 }
 

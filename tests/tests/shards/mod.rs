@@ -123,6 +123,7 @@ async fn fleet_is_recovered(
     // The other shard needs no rollback.
     fleet.recover_database("--cells-lost --take-over").await?;
     fleet.add_cell("default-2", "default", "a").await?;
+    fleet.run("fleet brake release")?;
     ensure!(victim.config_maps().await?.iter().any(|name| name == victim_config_map), "the victim lost data");
 
     fleet.roll_back("--list-backups", time)?;

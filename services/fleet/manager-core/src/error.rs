@@ -65,6 +65,8 @@ pub enum ManagerError {
     /// The text has the evidence and the remedy.
     #[error("{0}")]
     CopyRefused(String),
+    #[error("failed to apply the brake after a takeover")]
+    Brake(#[source] PartError),
     #[error("the account {0} exists but is not an operator; use another email address")]
     NotOperator(EmailAddress),
 }

@@ -66,7 +66,7 @@ pub use fleet_manager_lifecycle::cell_resync::UnservedCluster;
 pub use fleet_manager_lifecycle::recovery::RecoveryError;
 pub use fleet_manager_lifecycle::recovery::bucket::has_readable_dump;
 pub use fleet_manager_recovery::disaster_recovery::restore::{
-    RecoverOptions, RecoveredFleet, recover_fleet, rehearse_recovery, start_drill,
+    RecoverOptions, RecoveredFleet, recover_fleet, recover_into_new_store, rehearse_recovery, start_drill,
 };
 pub use fleet_manager_recovery::ownership::OBJECTION_WAIT;
 pub use fleet_manager_recovery::ownership::takeover::take_over;

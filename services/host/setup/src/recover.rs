@@ -31,8 +31,8 @@ pub fn take_over(config: PathBuf) -> LocalBoxFuture<'static, Result<()>> {
         let outcome = fleet_manager::take_over(&config, OBJECTION_WAIT, jiff::Timestamp::now()).await;
         host_installer::give_to_directory_owner(file.layout().root())?;
         Ok(print_line(&format!(
-            "{} continues the fleet, with the owner ID {}. Start the managers. If you back up the database yourself, \
-             do so now, because older dumps no longer catch up.",
+            "{} continues the fleet, with the owner ID {}. Start the managers, and release the brake once no other \
+             copy runs. If you back up the database yourself, do so now, because older dumps no longer catch up.",
             config.database, outcome?
         ))?)
     })
@@ -88,12 +88,14 @@ async fn execute(args: RecoverArgs) -> Result<()> {
     }
 
     let now = jiff::Timestamp::now();
-    let recovered = match &args.drill_from {
-        Some(production) => {
-            let production = ManagerFile::load(&absolute(production)?)?.to_read_only_config()?;
-            fleet_manager::start_drill(&config, &production, args.fleet_id, now).await?
-        }
-        None => fleet_manager::recover_fleet(&config, options, now).await?,
+    let recovered = if let Some(production) = &args.drill_from {
+        let production = ManagerFile::load(&absolute(production)?)?.to_read_only_config()?;
+        fleet_manager::start_drill(&config, &production, args.fleet_id, now).await?
+    } else if let Some(original) = &args.copy_from {
+        let original = ManagerFile::load(&absolute(original)?)?.to_read_only_config()?;
+        fleet_manager::recover_into_new_store(&config, &original, options, now).await?
+    } else {
+        fleet_manager::recover_fleet(&config, options, now).await?
     };
     write_private(&layout.admin_token(), format!("{}\n", recovered.operator_token).as_bytes())?;
     let fleet = fleet_manager::init_fleet(&config.database, &config.fleet_key).await?;
@@ -133,6 +135,9 @@ async fn execute(args: RecoverArgs) -> Result<()> {
             "  roadstead fleet token create --role cell --zone a --data {data}   # once for each new member\n  \
              roadstead fleet recovery-status --data {data}"
         ))?;
+    }
+    if args.take_over {
+        print_line(&format!("  roadstead fleet brake release --data {data}   # once no other copy runs"))?;
     }
     Ok(print_line(&format!("  roadstead fleet status --data {data}"))?)
 }

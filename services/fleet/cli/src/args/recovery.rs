@@ -64,8 +64,12 @@ pub struct RecoverArgs {
     /// recover a separate fleet from them that reaches no cloud, mail server or webhook
     #[arg(long, value_name = "FILE", conflicts_with_all = ["cells_lost", "take_over", "rehearse", "list_backups"])]
     pub drill_from: Option<PathBuf>,
+    /// Copy the backups of the fleet with this manager configuration into the empty store of --config, and continue them
+    /// there. Use it unless you are sure that the old cells are stopped
+    #[arg(long, value_name = "FILE", requires_all = ["cells_lost", "take_over"], conflicts_with_all = ["drill_from", "rehearse", "list_backups"])]
+    pub copy_from: Option<PathBuf>,
     /// Remove the cells even if one's address still accepts connections, as that of a compromised cell may. Writes that
-    /// are not in the backups are lost
+    /// are not in the backups are lost. Needs --copy-from
     #[arg(long, requires = "cells_lost")]
     pub ignore_running_cells: bool,
     /// The fleet to recover, if the bucket has backups of several

@@ -80,7 +80,7 @@ pub enum RecoveryError {
     SeveralFleets(String),
     #[error(
         "the cell {name} still accepts connections at {address}; recover without --cells-lost, or stop all old \
-         cells first; if that cell was compromised, add --ignore-running-cells"
+         cells first; if that cell was compromised, add --ignore-running-cells and --copy-from"
     )]
     CellRunning { name: String, address: String },
     #[error(
@@ -94,6 +94,11 @@ pub enum RecoveryError {
          recover --drill-from`"
     )]
     OriginalRunning(String),
+    #[error(
+        "a drill, or a recovery while old cells may run, needs an empty backup store of its own; change backup.url, and \
+         pass the original's configuration with --drill-from or --copy-from"
+    )]
+    SharedStore,
     #[error("a drill needs {0}")]
     UnsafeDrill(&'static str),
 }

@@ -37,6 +37,7 @@ pub struct RecoverOptions {
     /// Declares that the original is gone, after giving its managers this long to object. `cells_lost` needs it.
     pub take_over: Option<Duration>,
     /// Skips the check that the lost cells are stopped. A hostile cell can advertise any address that accepts connections.
+    /// Only [`recover_into_new_store`] accepts it.
     pub ignore_running_cells: bool,
     /// The fleet to recover. Needed only if the bucket has dumps of several.
     pub fleet: Option<FleetId>,
@@ -85,47 +86,96 @@ pub fn start_drill<'a>(
     now: Timestamp,
 ) -> BoxFuture<'a, Result<RecoveredFleet, RecoveryError>> {
     Box::pin(async move {
-        let source = ManagerBucket::open(production)?.ok_or(RecoveryError::NoBucket)?;
-        let destination = ManagerBucket::open(config)?.ok_or(RecoveryError::NoBucket)?;
-        let stores = config.backup.as_ref().zip(production.backup.as_ref());
-        let is_inside_production = stores.is_some_and(|(own, other)| {
-            own.options == other.options && Path::new(&own.url).starts_with(&other.url)
-        });
-        if is_inside_production || !destination.is_empty().await? {
-            return Err(RecoveryError::UnsafeDrill("an empty backup store of its own; change backup.url"));
-        }
+        check_own_store(config, production).await?;
         if config.gateway_addresses.iter().any(|address| production.gateway_addresses.contains(address)) {
             return Err(SHARED_ADDRESSES);
         }
 
         let options = RecoverOptions { cells_lost: true, ignore_running_cells: true, take_over: None, fleet };
-        let recovered = recover(config, Some(production), options, now).await?;
-
-        let db = ManagerDb::open(&config.database).await?;
-        let listed = db.recovering_clusters(i64::MAX).await;
-        db.close().await;
-        for cluster in listed?.1 {
-            source.export_backup(cluster.id, &cluster.shard, &destination).await?;
-        }
-        Ok(recovered)
+        recover_and_copy(config, production, options, now).await
     })
 }
 
-/// With `production`, it reads that fleet's bucket, and marks the database as a drill.
-fn recover<'a>(
+/// Takes over from `original`, whose cells may still run, and continues copies of its clusters' backups in the store of
+/// `config`. The original's store gets only the record of the takeover.
+///
+/// # Errors
+/// Fails like [`recover_fleet`], and if `config` shares its store with `original`.
+pub fn recover_into_new_store<'a>(
     config: &'a ManagerConfig,
-    production: Option<&'a ManagerConfig>,
+    original: &'a ManagerConfig,
     options: RecoverOptions,
     now: Timestamp,
 ) -> BoxFuture<'a, Result<RecoveredFleet, RecoveryError>> {
     Box::pin(async move {
-        let drill_store = production.and(config.backup.as_ref()).map(|backup| backup.url.as_str());
-        let is_new_owner = drill_store.is_some() || options.take_over.is_some();
+        options.take_over.ok_or(RecoveryError::TakeoverNeeded)?;
+        check_own_store(config, original).await?;
+        recover_and_copy(config, original, options, now).await
+    })
+}
+
+async fn check_own_store(config: &ManagerConfig, original: &ManagerConfig) -> Result<(), RecoveryError> {
+    let stores = config.backup.as_ref().zip(original.backup.as_ref());
+    let is_inside_original = stores.is_some_and(|(own, other)| {
+        own.options == other.options && Path::new(&own.url).starts_with(&other.url)
+    });
+    if is_inside_original || !open_bucket(config)?.is_empty().await? {
+        return Err(RecoveryError::SharedStore);
+    }
+    Ok(())
+}
+
+fn open_bucket(config: &ManagerConfig) -> Result<ManagerBucket, RecoveryError> {
+    ManagerBucket::open(config)?.ok_or(RecoveryError::NoBucket)
+}
+
+async fn recover_and_copy(
+    config: &ManagerConfig,
+    original: &ManagerConfig,
+    options: RecoverOptions,
+    now: Timestamp,
+) -> Result<RecoveredFleet, RecoveryError> {
+    let mut recovered = recover(config, Some(original), options, now).await?;
+
+    let db = ManagerDb::open(&config.database).await?;
+    let listed = db.recovering_clusters(i64::MAX).await;
+    db.close().await;
+
+    let source = open_bucket(original)?;
+    let destination = open_bucket(config)?;
+    for cluster in listed?.1 {
+        match source.export_backup(cluster.id, &cluster.shard, &destination).await {
+            // A hostile cell must not prevent the recovery of the other clusters.
+            Err(RecoveryError::UnusableBackup { prefix, problem }) => {
+                recovered
+                    .warnings
+                    .push(format!("the backup in {prefix}/ was not copied, because it {problem}"));
+            }
+            exported => exported?,
+        }
+    }
+    Ok(recovered)
+}
+
+/// With `original`, it reads that fleet's bucket. Unless it takes over, the database is then marked as a drill.
+fn recover<'a>(
+    config: &'a ManagerConfig,
+    original: Option<&'a ManagerConfig>,
+    options: RecoverOptions,
+    now: Timestamp,
+) -> BoxFuture<'a, Result<RecoveredFleet, RecoveryError>> {
+    Box::pin(async move {
+        let is_drill = original.is_some() && options.take_over.is_none();
+        let drill_store = config.backup.as_ref().filter(|_| is_drill).map(|backup| backup.url.as_str());
+        let is_new_owner = is_drill || options.take_over.is_some();
         if options.cells_lost && !is_new_owner {
             return Err(RecoveryError::TakeoverNeeded);
         }
+        if options.ignore_running_cells && original.is_none() {
+            return Err(RecoveryError::SharedStore);
+        }
 
-        let bucket = ManagerBucket::open(production.unwrap_or(config))?.ok_or(RecoveryError::NoBucket)?;
+        let bucket = open_bucket(original.unwrap_or(config))?;
         let (name, bytes) = choose_dump(&bucket, options.fleet).await?;
         if let Some(wait) = options.take_over {
             check_original_silent(&bucket, name.fleet, wait, options).await?;
@@ -143,6 +193,12 @@ fn recover<'a>(
         let newer_dumps = bucket.dumps(Some(name.fleet)).await?;
         for dump in newer_dumps.iter().take_while(|dump| **dump != name) {
             warnings.push(format!("the newer dump {} was skipped", dump.path()));
+        }
+        if let Some(takeover) = bucket.successor(name.fleet).await? {
+            warnings.push(format!(
+                "{} has taken over from this database, and may have newer backups",
+                takeover.to
+            ));
         }
 
         let db = ManagerDb::open(&config.database).await?;
@@ -180,7 +236,8 @@ fn recover<'a>(
             tx.commit().await?;
 
             if options.take_over.is_some()
-                && let Err(error) = takeover::announce(&db, config, &bucket, &takeover).await
+                && let Err(error) =
+                    takeover::announce(&db, original.unwrap_or(config), &bucket, &takeover).await
             {
                 warnings.push(format!(
                     "a later recovery will need --fleet-id {}, because the takeover is not recorded in the bucket: {}",
@@ -314,8 +371,7 @@ async fn check_original_silent(
     let before = bucket.manifest_versions().await?;
     takeover::check_managers_stopped(bucket, owner, wait).await?;
     if bucket.manifest_versions().await? != before {
-        let evidence =
-            "a cell writes to the clusters' backups (if it was compromised, add --ignore-running-cells)";
+        let evidence = "a cell writes to the clusters' backups (if it was compromised, add --ignore-running-cells and --copy-from)";
         return Err(RecoveryError::OriginalRunning(evidence.to_owned()));
     }
     Ok(())

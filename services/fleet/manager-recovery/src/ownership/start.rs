@@ -7,7 +7,7 @@ use base_mtls::{Caller, ClientAuth};
 use fleet_manager_core::config::ManagerConfig;
 use fleet_manager_core::error::ManagerError;
 use fleet_manager_core::mail::MailDestination;
-use fleet_manager_core::{CoreState, leases, secret};
+use fleet_manager_core::{CoreState, leases, safeguards, secret};
 use fleet_manager_db::owner::OwnerRecord;
 use fleet_manager_db::{DatabaseUrl, DbError, ManagerDb};
 use fleet_manager_lifecycle::LifecycleState;
@@ -32,6 +32,10 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Time for which a manager at a new site does nothing. It covers one check of a running manager.
 const FIRST_OBJECTION_WAIT: Duration = Duration::from_secs(8);
+
+/// The reason for the brake after a takeover. Silence does not prove that the original's cells have stopped.
+const TAKEOVER_REASON: &str =
+    "this database has taken over the fleet; make sure that no cell or manager of another copy runs";
 
 /// The result of [`confirm`].
 pub enum Confirmation {
@@ -121,6 +125,11 @@ pub fn confirm(state: &LifecycleState) -> BoxFuture<'_, Result<Confirmation, Man
 
         unless_full(db.put_site(name, &claim.site).await)?;
         if record.is_chosen {
+            if is_enforced && record.drill_store.is_none() {
+                safeguards::apply_brake(state, TAKEOVER_REASON)
+                    .await
+                    .map_err(|error| ManagerError::Brake(format!("{error:?}").into()))?;
+            }
             db.put_owner_record(&OwnerRecord { is_chosen: false, ..record }).await?;
         }
         let must_ask = !is_certain && mode(state) != SafeguardMode::AwaitingFinalize;

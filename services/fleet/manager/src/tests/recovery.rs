@@ -13,7 +13,9 @@ use fleet_manager_lifecycle::recovery::{RecoveryError, journal};
 use fleet_manager_lifecycle::{cell_resync, driver, routing};
 use fleet_manager_operations::status;
 use fleet_manager_recovery::disaster_recovery::backups;
-use fleet_manager_recovery::disaster_recovery::restore::{RecoverOptions, recover_fleet};
+use fleet_manager_recovery::disaster_recovery::restore::{
+    RecoverOptions, recover_fleet, recover_into_new_store,
+};
 use fleet_model::Role;
 use fleet_model::fleet::BackupSettings;
 use fleet_model::replication::CellState;
@@ -435,10 +437,22 @@ async fn lost_cells_are_removed_and_their_clusters_wait(site: &mut Site) {
 
     // The failed attempt has left the database empty. A compromised cell would not stop listening.
     let options = RecoverOptions { ignore_running_cells: true, ..options };
-    let operator =
-        TestCredentials::Bearer(recover_fleet(&target, options, now).await.unwrap().operator_token);
-    let harness = Harness::start_with(target).await;
+    assert!(matches!(recover_fleet(&target, options, now).await, Err(RecoveryError::SharedStore)));
+    let in_place = recover_into_new_store(&target, &target, options, now).await;
+    assert!(matches!(in_place, Err(RecoveryError::SharedStore)));
+
+    // The fleet continues a copy of each backup, and deletes nothing yet.
+    let target = ManagerConfig { backup: site.config(None).backup, ..target };
+    let manifest = format!("{id}/manifest");
+    fs::create_dir_all(bucket(&config).join(id.to_string())).unwrap();
+    fs::write(bucket(&config).join(&manifest), "original").unwrap();
+    let recovered = recover_into_new_store(&target, &config, options, now).await.unwrap();
+    assert_eq!(fs::read_to_string(bucket(&target).join(&manifest)).unwrap(), "original");
+    let operator = TestCredentials::Bearer(recovered.operator_token);
+    let harness = Harness::start_with(target.clone()).await;
     let state = &harness.manager.state;
+    assert_eq!(state.settings().backup, target.backup);
+    assert!(state.settings().is_brake_applied() && !state.settings().is_drill);
     assert!(state.settings().removed_members.contains(&FleetMemberId::from_uuid(*old_cell.as_uuid())));
     let status = harness.send(&operator, "GET", "/api/v1/fleet/recovery", None).await.body;
     assert_eq!(
