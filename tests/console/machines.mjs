@@ -203,6 +203,34 @@ function machines({ watched, directory, kubectl }) {
       await submitDialog(page, "Release");
       await button(page, "Apply brake").waitFor();
     }],
+    ["a finding offers the choice that ends it", async () => {
+      const status = await page.evaluate(async () => (await fetch("/api/v1/fleet/status")).json());
+      const findings = [
+        { safeguard: "member-identity", message: "cell cell-2: disk 5f0c on host-9 is an old or cloned copy of disk 88b1 on host-2, and does not serve" },
+        { safeguard: "backup-history", message: "cluster demo/triple on cell cell-2: its backup is paused until `roadstead fleet cluster accept-state`" },
+      ];
+      const requests = [];
+      await page.route("**/fleet/status", (route) => route.fulfill({ json: { ...status, findings } }));
+      await page.route(/\/(choose-disk|accept-state)$/, (route) => {
+        requests.push([new URL(route.request().url()).pathname, route.request().postDataJSON()?.disk]);
+        return route.fulfill({ status: 204 });
+      });
+
+      await button(page, "Choose disk").click();
+      await page.getByRole("radio", { name: /88b1 on host-2/ }).check();
+      await checkPage("choose-disk");
+      await submitDialog(page, "Use this disk");
+      await button(page, "Accept state").click();
+      await field(page, "Type triple to confirm").fill("triple");
+      await submitDialog(page, "Accept");
+      await page.unroute("**/fleet/status");
+
+      const { id } = status.members.find(({ name }) => name === "cell-2");
+      assert.deepEqual(requests, [
+        [`/api/v1/fleet/members/${id}/choose-disk`, "88b1"],
+        ["/api/v1/organizations/demo/clusters/triple/accept-state", undefined],
+      ]);
+    }],
     ["the upgrade is finalized", async () => {
       await page.getByText(/^(\d+) of \1 members run /).waitFor();
       await button(page, "Finalize upgrade").click();

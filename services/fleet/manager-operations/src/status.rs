@@ -140,6 +140,7 @@ fn missing_database_file(state: &OperationsState) -> Option<SafeguardFinding> {
 }
 
 /// Moves the cells' findings into the fleet's list, and starts each message with the names of its cluster and cell.
+/// The console's `findings.ts` reads them.
 async fn collect_cell_findings(state: &OperationsState, status: &mut FleetStatus) -> Result<(), DbError> {
     for cell in &mut status.cells {
         let Some(stats) = cell.stats.as_mut().filter(|stats| !stats.findings.is_empty()) else { continue };

@@ -126,7 +126,8 @@ pub fn choose<'a>(
     })
 }
 
-/// Returns one finding for each refused disk about which the operator has not decided.
+/// Returns one finding for each refused disk about which the operator has not decided. The console's `findings.ts`
+/// reads the disks from the message.
 pub(crate) async fn findings(
     state: &OperationsState,
     members: &[FleetMember],

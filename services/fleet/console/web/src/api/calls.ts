@@ -238,6 +238,8 @@ export const placement = (o: string, c: string) => request<ClusterPlacement>(`${
 export const rebalanceStatus = () => request<RebalanceStatus>("/fleet/rebalance");
 export const pauseRebalancing = (paused: boolean) =>
   request<RebalanceStatus>("/fleet/rebalance", { method: "PATCH", body: { paused } });
+export const chooseDisk = (member: string, disk: string) => request<void>(`/fleet/members/${seg(member)}/choose-disk`, { method: "POST", body: { disk } });
+export const acceptClusterState = (o: string, c: string) => request<Cluster>(`${cluster(o, c)}/accept-state`, { method: "POST" });
 export const applyBrake = (reason: string) => request<unknown>("/fleet/brake", { method: "POST", body: { reason } });
 export const releaseBrake = () => request<void>("/fleet/brake", { method: "DELETE" });
 export const confirmClock = () => request<unknown>("/fleet/confirm-clock", { method: "POST", body: { now: new Date().toISOString() } });

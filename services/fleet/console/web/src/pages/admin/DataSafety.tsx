@@ -1,14 +1,16 @@
-/** The brake, the confirmation of a clock that has jumped, and the modes of the safeguards. */
+/** The brake, the safeguards' findings with the choices that end them, and the safeguards' modes. */
 
 import { useState } from "react";
 import * as calls from "../../api/calls";
-import type { FleetStatus } from "../../api/types";
+import type { FleetMember, FleetStatus } from "../../api/types";
 import { Button, Card, Note, TextField } from "../../ui/basics";
+import { RadioField } from "../../ui/controls";
 import type { FieldSpec } from "../../ui/fields";
 import { ConfirmDialog, FormDialog } from "../../ui/overlays";
 import { formatTime } from "../../ui/units";
 import { refreshFleet } from "../Polled";
 import { ResourceCard } from "../Resource";
+import { diskConflict, stateConflict } from "./findings";
 
 const safeguards: readonly FieldSpec[] = [
   ["fleet_owner", "Stop a copy of the fleet"],
@@ -42,11 +44,58 @@ export function DataSafety({ status }: { status: FleetStatus }) {
       )}
       {findings.map(({ message }) => (
         <Note key={message} tone="bad">
-          {message}
+          <p>{message}</p>
+          <ChooseDisk message={message} members={status.members} />
+          <AcceptState message={message} />
         </Note>
       ))}
       {waiting.length > 0 && <Note tone="busy">These safeguards begin when you finalize the upgrade: {waiting.join(", ")}.</Note>}
     </Card>
+  );
+}
+
+function ChooseDisk({ message, members }: { message: string; members: readonly FleetMember[] }) {
+  const [chosen, setChosen] = useState("");
+  const conflict = diskConflict(message);
+  const member = members.find(({ role, name }) => role === conflict?.role && name === conflict.name);
+  if (!conflict || !member) return null;
+
+  const options = conflict.disks.map(({ id, host, isCopy }) => ({
+    value: id,
+    text: `${id} on ${host}`,
+    hint: isCopy ? "The old or cloned disk, which lacks later writes. Stop the process on the other disk first." : "The disk that the fleet uses now.",
+  }));
+  return (
+    <FormDialog
+      title={`Choose the disk of ${member.role} ${member.name}`}
+      trigger={<Button>Choose disk</Button>}
+      submit="Use this disk"
+      disabled={!chosen}
+      onOpen={() => setChosen("")}
+      onSubmit={() => calls.chooseDisk(member.id, chosen).then(refreshFleet)}
+    >
+      <p>The member's other disks are refused, and keep their files.</p>
+      <RadioField label="Disk" options={options} value={chosen} onChange={setChosen} />
+    </FormDialog>
+  );
+}
+
+function AcceptState({ message }: { message: string }) {
+  const cluster = stateConflict(message);
+  if (!cluster) return null;
+
+  const { organization, name } = cluster;
+  return (
+    <ConfirmDialog
+      title={`Continue ${organization}/${name} from its replicas?`}
+      trigger={<Button>Accept state</Button>}
+      confirm="Accept"
+      typed={name}
+      onConfirm={() => calls.acceptClusterState(organization, name).then(refreshFleet)}
+    >
+      The cluster skips the revisions that only its backup has, which stay restorable until they expire. Set-aside files
+      are erased once the cluster has left their cell, so export them first.
+    </ConfirmDialog>
   );
 }
 

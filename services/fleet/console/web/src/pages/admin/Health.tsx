@@ -13,9 +13,9 @@ import { freeBytes } from "./capacity";
 /** The first step of each alert's entry in `docs/operations/runbook.md`. */
 const REMEDIES: Record<string, string> = {
   RoadsteadFleetOwnerConflict: "Find the other copy of the managers' database, and stop its managers.",
-  RoadsteadMemberDiskConflict: "Find out which disk is the copy, and keep the other with “roadstead fleet choose-disk”.",
-  RoadsteadReplicasDiverged: "Export what only that replica had, and then run “roadstead fleet cluster accept-state”.",
-  RoadsteadBackupHistoryConflict: "Rebuild the cluster from its backup, or accept the state of its replicas.",
+  RoadsteadMemberDiskConflict: "Find out which disk is the copy, and choose the other under Maintenance.",
+  RoadsteadReplicasDiverged: "Export what only that replica had, and then accept the cluster's state under Maintenance.",
+  RoadsteadBackupHistoryConflict: "Rebuild the cluster from its backup, or accept the state of its replicas under Maintenance.",
   RoadsteadClockSkew: "Repair NTP on that machine. If the clock is right, confirm it under Maintenance.",
   RoadsteadBrakeApplied: "Release the brake under Maintenance when the incident is over.",
   RoadsteadMemberOffline: "Read the member's log. If it is gone for good, remove it under Fleet members.",
