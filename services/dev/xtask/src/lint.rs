@@ -1,6 +1,6 @@
 //! `cargo xtask lint`: the static checks.
 //!
-//! Not here: the limits on code size, which need a build and are therefore checked by `cargo xtask test`.
+//! Not here: the search for copies of openraft, which needs a build and is therefore part of `cargo xtask test`.
 
 use std::collections::BTreeSet;
 

@@ -13,7 +13,7 @@ use crate::command::{cargo, cargo_build, run, run_cargo_with_messages};
 use crate::stages::{FailedStages, timed};
 use crate::tiers::{IgnoredTest, TestSelection, TestTier, UnmetNeed};
 use crate::{
-    code_size, console, dist, fabric8, kubectl, machine, nextest, packages, python, root, target_dir,
+    console, dist, fabric8, kubectl, machine, nextest, packages, python, raft_copies, root, target_dir,
     terraform, workspace,
 };
 
@@ -92,7 +92,7 @@ pub fn run_tests(options: &TestOptions) -> Result<()> {
 
     let mut stages = FailedStages::default();
     if tier != TestTier::SystemSample {
-        stages.run("code size", || code_size::check(&artifacts));
+        stages.run("copies of openraft", || raft_copies::check(&artifacts));
         stages.run("console tests", || console::test(&root, &node));
         if options.changed.is_none() {
             stages.run("doc tests", || run_doc_tests(tier));
