@@ -23,7 +23,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::destination::DestinationState;
 use crate::recover::revision_of_time;
-use crate::{BackupService, OpenCluster, RestoreError, is_leader};
+use crate::{BackupService, MAX_FLUSH_ATTEMPTS, OpenCluster, POLL_INTERVAL, RestoreError, is_leader};
 
 /// Time that an opening replica waits for the backup store. It includes two managers that do not respond to a request for
 /// the backup key.
@@ -240,10 +240,17 @@ impl BackupService {
     ) -> BoxFuture<'_, Result<(), RestoreError>> {
         Box::pin(async move {
             let put = move |store: &BackupStore| store.put_replacement_notice(id, cell, &notice);
-            match self.run_blocking(&self.flushes, Some(id), put).await {
-                Err(RestoreError::Disabled) => Ok(()),
-                stored => stored,
+            for _ in 0..MAX_FLUSH_ATTEMPTS {
+                match self.run_blocking(&self.flushes, Some(id), put.clone()).await {
+                    // A directory has one writer at a time, and a recovery causes several notices and a flush.
+                    Err(RestoreError::Backup(BackupError::Conflict)) => {
+                        tokio::time::sleep(POLL_INTERVAL).await
+                    }
+                    Err(RestoreError::Disabled) => return Ok(()),
+                    stored => return stored,
+                }
             }
+            Err(BackupError::Conflict.into())
         })
     }
 
