@@ -294,8 +294,10 @@ impl RecoveryLab {
     /// Waits until the backup has the cluster's current revision.
     async fn wait_for_backup(&self, cluster: &str, credential: &Credential) -> Result<()> {
         wait_for_status(credential, 200).await?;
-        let list = credential.api.get(CONFIG_MAPS).await?;
-        let revision: u64 = list["metadata"]["resourceVersion"].as_str().context("no revision")?.parse()?;
+        // The revision of a list may be that of a write which backups leave out.
+        let marker =
+            credential.api.create(CONFIG_MAPS, &json!({"metadata": {"generateName": "marker-"}})).await?;
+        let revision: u64 = marker["metadata"]["resourceVersion"].as_str().context("no revision")?.parse()?;
         wait_until("the backup", async || {
             let windows = self.json(&format!("cluster restore-points {cluster} --org acme"))?;
             Ok(windows["items"].as_array().and_then(|items| items.last()?["last"]["revision"].as_u64())
