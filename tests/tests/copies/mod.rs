@@ -45,13 +45,13 @@ async fn write(api: &ApiClient, name: &str) -> Result<u64> {
     Ok(created.await?["metadata"]["resourceVersion"].as_str().context("no revision")?.parse()?)
 }
 
-async fn wait_for_backup(lab: &CopyLab, fleet: &str, revision: u64) -> Result<()> {
+/// Waits until the backup has reached `revision`, and returns its last revision.
+async fn wait_for_backup(lab: &CopyLab, fleet: &str, revision: u64) -> Result<u64> {
     eventually("the backup", async || {
         let windows: Value =
             serde_json::from_str(&lab.run(fleet, "cluster restore-points shop --org acme -o json")?)?;
         let last = windows["items"].as_array().and_then(|items| items.last()?["last"]["revision"].as_u64());
-        ensure!(last >= Some(revision), "{windows}");
-        Ok(())
+        last.filter(|last| *last >= revision).with_context(|| windows.to_string())
     })
     .await
 }
@@ -152,6 +152,37 @@ async fn forced_recovery_is_not_applied(lab: &CopyLab, api: &ApiClient) -> Resul
     lab.run(PRODUCTION, choose)?;
     lab.start("manager", PRODUCTION)?;
     wait_for_findings(lab, &[]).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; run `cargo xtask test --system`"]
+async fn a_recovery_beside_a_running_cell_leaves_its_backups_alone() -> Result<()> {
+    let lab = CopyLab::new()?;
+    lab.with_logs(recover_beside_a_running_cell(&lab).await)
+}
+
+async fn recover_beside_a_running_cell(lab: &CopyLab) -> Result<()> {
+    let original = start_production(lab, &["cell-a"]).await?;
+    lab.stop(PRODUCTION, Signal::SIGKILL).await?;
+
+    let recover = "fleet recover --config copy.yaml --cells-lost --take-over --ignore-running-cells";
+    let recover_with_copies = format!("{recover} --copy-from production.yaml");
+    lab.configure_manager("copy", PRODUCTION)?;
+    expect_refusal(lab.run("copy", recover), "--copy-from")?;
+    expect_refusal(lab.run("copy", &recover_with_copies), "an empty backup store of its own")?;
+
+    lab.configure_manager("copy", "copy")?;
+    lab.run("copy", &recover_with_copies)?;
+    lab.start_fleet("copy", &["copy-cell"]).await?;
+    let copy = lab.api("copy").await?;
+    let revision_of_copy = write(&copy, "copy").await?;
+    wait_for_backup(lab, "copy", revision_of_copy).await?;
+    copy.get(&format!("{CONFIG_MAPS}/first")).await?;
+
+    lab.start("manager", PRODUCTION)?;
+    let backed_up = wait_for_backup(lab, PRODUCTION, write(&original, "after").await?).await?;
+    ensure!(backed_up < revision_of_copy, "the copy has continued the original's backup");
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
