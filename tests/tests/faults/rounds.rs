@@ -150,12 +150,14 @@ async fn inject_and_heal(
             full_disks(cells).await
         }
         FaultKind::ClockSkew => {
-            set_clocks(cells, [(victim, SKEW_SECONDS), (other_cells[0], -SKEW_SECONDS)]).await?;
+            restart_with_clock(cells, victim, SKEW_SECONDS).await?;
+            restart_with_clock(cells, other_cells[0], -SKEW_SECONDS).await?;
             load.wait_for_progress(&ALL_CELLS).await?;
             cells.kill(victim)?;
             load.wait_for_progress(&other_cells).await?;
             cells.start(victim)?;
-            set_clocks(cells, [(victim, 0), (other_cells[0], 0)]).await
+            restart_with_clock(cells, victim, 0).await?;
+            restart_with_clock(cells, other_cells[0], 0).await
         }
     }
 }
@@ -214,21 +216,22 @@ async fn full_disks(cells: &mut TestCells) -> Result<()> {
     ALL_CELLS.into_iter().try_for_each(|cell| Ok(fs::remove_file(cells.path(cell, "store/ballast"))?))
 }
 
-/// Sets the clock offsets, and waits until the cells use them for new objects' timestamps.
-async fn set_clocks(cells: &TestCells, offsets_seconds: [(usize, i64); 2]) -> Result<()> {
-    offsets_seconds.into_iter().try_for_each(|(cell, offset)| cells.set_clock(cell, offset))?;
-    for (cell, offset) in offsets_seconds {
-        let api = cells.api(cell)?;
-        let path = format!("{CONFIG_MAPS}?dryRun=All");
-        eventually("the clock has jumped", async || {
-            let created = api.create(&path, &json!({"metadata": {"name": "time"}})).await?;
-            let stamp: jiff::Timestamp =
-                created["metadata"]["creationTimestamp"].as_str().context("no time")?.parse()?;
-            let ahead = stamp.as_second() - jiff::Timestamp::now().as_second();
-            ensure!((ahead - offset).abs() < SKEW_SECONDS / 3, "cell {cell} is {ahead} s ahead");
-            Ok(())
-        })
-        .await?;
-    }
-    Ok(())
+/// Sets a clock's offset, and waits until its cell uses it for new objects' timestamps. A running cell ignores a jump,
+/// but one that starts without a manager has no other time.
+async fn restart_with_clock(cells: &mut TestCells, cell: usize, offset_seconds: i64) -> Result<()> {
+    cells.set_clock(cell, offset_seconds)?;
+    cells.kill(cell)?;
+    cells.start(cell)?;
+
+    let api = cells.api(cell)?;
+    let path = format!("{CONFIG_MAPS}?dryRun=All");
+    eventually("the clock has jumped", async || {
+        let created = api.create(&path, &json!({"metadata": {"name": "time"}})).await?;
+        let stamp: jiff::Timestamp =
+            created["metadata"]["creationTimestamp"].as_str().context("no time")?.parse()?;
+        let ahead = stamp.as_second() - jiff::Timestamp::now().as_second();
+        ensure!((ahead - offset_seconds).abs() < SKEW_SECONDS / 3, "cell {cell} is {ahead} s ahead");
+        Ok(())
+    })
+    .await
 }
