@@ -97,7 +97,7 @@ fn credentials_name_a_namespace_and_a_working_endpoint(fleet: &TestFleet, token:
     let demo = "demo".parse()?;
     let (kubeconfig, issued, status) = tokio::runtime::Runtime::new()?.block_on(async {
         let client = fleet.client_with(token)?;
-        let path = format!("{}/token", fleet_client::cluster_path(&demo, &demo));
+        let path = format!("{}/token", client_rest::cluster_path(&demo, &demo));
         let issued: ClusterAccessToken = client.post(&path, None::<&()>).await?;
         anyhow::Ok((
             client.kubeconfig(&demo, &demo).await?,

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use base_ids::Slug;
+use client_rest::ManagerClient;
 use dev_testkit::{ApiClient, FleetOptions, Kubeconfig, Scenarios, TestFleet};
-use fleet_client::ManagerClient;
 use fleet_model::ActivityState::{self, Active, Hibernated, Idle};
 use fleet_model::{CreateCluster, UpdateCluster};
 use reqwest::{Method, Response};
@@ -25,7 +25,7 @@ const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/le
 fn unused_clusters_idle_and_hibernate_transparently() -> Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let extra_args = ["--idle-after", "1s", "--hibernate-after", "2s"].map(str::to_owned).into();
-    let env = vec![("ROADSTEAD_LOG", "info,openraft=error,fleet_cell=debug".to_owned())];
+    let env = vec![("ROADSTEAD_LOG", "info,openraft=error,cell_server=debug,cell_backup=debug".to_owned())];
     let mut fleet =
         TestFleet::start(FleetOptions { cells: 3, demo: false, extra_args, env, ..FleetOptions::default() })?;
     let scenarios = Scenarios::from_env();

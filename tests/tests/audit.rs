@@ -7,8 +7,8 @@ use anyhow::{Context, Result, ensure};
 use base_net::pki::{CertificateProfile, generate_csr};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use client_rest::ManagerClient;
 use dev_testkit::{ApiClient, FleetOptions, Kubeconfig, TestFleet};
-use fleet_client::ManagerClient;
 use reqwest::Method;
 use serde_json::{Value, json};
 

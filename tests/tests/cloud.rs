@@ -8,8 +8,8 @@ use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
+use client_rest::ManagerClient;
 use dev_testkit::{FleetOptions, Kubectl, TestFleet, is_root, poll_interval};
-use fleet_client::ManagerClient;
 use fleet_model::dry_run::{ChangeImpact, DryRun};
 use fleet_model::{CreateNodePool, MachineState, NodePool, NodePoolState, UpdateNodePool};
 use nix::sys::signal::{Signal, kill};

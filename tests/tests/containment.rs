@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use base_ids::Slug;
+use client_rest::ManagerClient;
 use dev_testkit::{ApiClient, FleetOptions, Kubeconfig, Scenarios, TestFleet, check_time, has_exact_limits};
-use fleet_client::ManagerClient;
 use fleet_model::{Cluster, ClusterState, CreateCluster, Isolation, QuarantineCause, UpdateCluster};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;

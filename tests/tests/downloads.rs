@@ -2,7 +2,7 @@
 //!
 //! Requires root, because the clusters get machines. The user's commands run as another user.
 //!
-//! Not here: the installer's refusals, and several versions (the tests of `fleet-manager-downloads`).
+//! Not here: the installer's refusals, and several versions (the tests of `manager-downloads`).
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, chown, symlink};

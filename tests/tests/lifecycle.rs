@@ -6,8 +6,8 @@ use anyhow::{Context, Result, bail, ensure};
 use base_ids::Slug;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use client_rest::{ClientError, ManagerClient};
 use dev_testkit::{ApiClient, FleetOptions, Kubeconfig, TestFleet};
-use fleet_client::{ClientError, ManagerClient};
 use fleet_model::{
     Cluster, ClusterState, CreateCluster, CreateJoinToken, CreateNodePool, CreateToken, NodePoolState,
     OperationState, OrganizationEvent, Role, UpdateNodePool,
@@ -93,7 +93,7 @@ async fn event_stream_reports_changes(fleet: &TestFleet) -> Result<()> {
 /// Reads events until one matches `predicate`.
 async fn wait_for_event(
     events: &mut (
-             impl futures::Stream<Item = Result<OrganizationEvent, fleet_client::events::EventsError>> + Unpin
+             impl futures::Stream<Item = Result<OrganizationEvent, client_rest::events::EventsError>> + Unpin
          ),
     description: &str,
     mut predicate: impl FnMut(&OrganizationEvent) -> bool,
@@ -112,7 +112,7 @@ async fn wait_for_event(
 
 async fn next_event(
     events: &mut (
-             impl futures::Stream<Item = Result<OrganizationEvent, fleet_client::events::EventsError>> + Unpin
+             impl futures::Stream<Item = Result<OrganizationEvent, client_rest::events::EventsError>> + Unpin
          ),
 ) -> Result<OrganizationEvent> {
     let event =

@@ -5,8 +5,8 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
+use client_rest::ManagerClient;
 use dev_testkit::{FleetOptions, Scenarios, TestFleet};
-use fleet_client::ManagerClient;
 use futures::future::join;
 use futures::stream::{self, StreamExt};
 use serde_json::{Value, json};
@@ -130,7 +130,7 @@ async fn issue(client: &ManagerClient, id: &str, action: &str, suffix: &str) -> 
         _ => client.post::<Value>(&target, Some(&body)).await.map(drop),
     };
     match outcome {
-        Ok(()) | Err(fleet_client::ClientError::Unconfirmed(_)) => Ok(true),
+        Ok(()) | Err(client_rest::ClientError::Unconfirmed(_)) => Ok(true),
         Err(error) if matches!(error.status(), Some(404 | 409 | 503)) => Ok(false),
         Err(error) => bail!("{action}: {error}"),
     }

@@ -7,11 +7,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use client_rest::ManagerClient;
 use dev_testkit::{
     FakeIssuer, FleetOptions, Kubectl, SmtpServer, TestFleet, TestPostgres, command_with_death_signal,
     free_port, output_of, spawn_child,
 };
-use fleet_client::ManagerClient;
 use fleet_model::{Cluster, Operation, OperationState};
 use jiff::Timestamp;
 use nix::sys::signal::Signal;
@@ -358,7 +358,7 @@ impl TwoManagers {
         fleet_model::merge_patch::apply(&mut person, &details);
         issuer.issue_next(&person);
 
-        let state = fleet_client::encode_segment(&parameter("state").context("no state")?);
+        let state = client_rest::encode_segment(&parameter("state").context("no state")?);
         let callback = format!("{}/api/v1/sso/acme/callback?code=any&state={state}", self.urls[1]);
         let session = first_cookie(&browser.get(callback).header(COOKIE, flow).send().await?)?;
         Ok(session.split_once('=').context("the cookie has no value")?.1.to_owned())

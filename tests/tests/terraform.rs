@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use base_ids::Slug;
+use client_rest::ManagerClient;
 use dev_testkit::{FakeIssuer, FleetOptions, Kubectl, TerraformWorkspace, TestFleet, WebhookServer, is_root};
-use fleet_client::ManagerClient;
 use fleet_model::{Cluster, ClusterState, MachineState, NodePool};
 use serde_json::{Value, json};
 

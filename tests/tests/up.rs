@@ -32,7 +32,7 @@ fn sign_in(fleet: &TestFleet) -> Result<()> {
     let server = format!("https://{}", fleet.manager);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let password = fleet_model::SecretString::new(password.trim());
-    let session = fleet_client::ManagerClient::sign_in(&server, &ca, "admin@roadstead.local", password);
+    let session = client_rest::ManagerClient::sign_in(&server, &ca, "admin@roadstead.local", password);
     runtime.block_on(session)?;
     Ok(())
 }

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use async_trait::async_trait;
 use base_backoff::ExponentialBackoff;
 use base_ids::Slug;
-use fleet_client::{ClientError, ManagerClient, UnconfirmedChanges};
+use client_rest::{ClientError, ManagerClient, UnconfirmedChanges};
 use jiff::Timestamp;
 use serde::Serialize;
 use tokio_util::sync::CancellationToken;

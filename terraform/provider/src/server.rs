@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
-use fleet_client::{ManagerClient, UnconfirmedChanges};
+use client_rest::{ManagerClient, UnconfirmedChanges};
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 

@@ -7,11 +7,11 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use client_rest::ManagerClient;
 use dev_testkit::{
     ApiClient, Kubeconfig, SmtpServer, binary_under_test, command_with_death_signal, free_port,
     poll_interval, spawn_child,
 };
-use fleet_client::ManagerClient;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use parking_lot::Mutex;

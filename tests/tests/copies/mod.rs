@@ -1,6 +1,6 @@
 //! Tests copies of a running fleet and of its members' disks, with real processes.
 //!
-//! Not here: each rule on its own (the tests of `fleet-manager` and `fleet-model`).
+//! Not here: each rule on its own (the tests of `manager-server` and `fleet-model`).
 
 mod lab;
 

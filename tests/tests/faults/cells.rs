@@ -72,7 +72,7 @@ impl TestCells {
             .args(["run", "--config"])
             .arg(self.files(cell).config_path())
             .gid(FIRST_GID + cell as u32)
-            .env("ROADSTEAD_LOG", "info,openraft=error,fleet_cell::cluster::leader=debug")
+            .env("ROADSTEAD_LOG", "info,openraft=error,cell_server::cluster::leader=debug")
             .env("LD_PRELOAD", faketime)
             .env("FAKETIME_TIMESTAMP_FILE", self.path(cell, "clock"))
             .envs([

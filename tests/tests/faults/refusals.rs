@@ -1,6 +1,6 @@
 //! Checks that a cell rejects untrusted input, logs the reason, and that the cluster keeps working.
 //!
-//! Not here: a message in an unknown format (see the tests of `fleet/cell`).
+//! Not here: a message in an unknown format (see the tests of `cell/server`).
 
 use std::fs;
 

@@ -6,8 +6,8 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use client_rest::ManagerClient;
 use dev_testkit::{ApiClient, FleetOptions, TestFleet, command_line_of, is_root};
-use fleet_client::ManagerClient;
 use fleet_model::{MachineState, NodePool, NodePoolRef, NodePoolState};
 use serde_json::Value;
 use tokio::runtime::Runtime;

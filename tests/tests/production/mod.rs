@@ -53,7 +53,7 @@ const EVENTS: [(&str, Event); 13] = [
 ];
 
 /// The slowest events. The test in `crate::recovery` covers the same disasters on one machine, and the tests of
-/// `fleet-client` a bad release.
+/// `client-rest` a bad release.
 const LONG_EVENTS: [&str; 3] = ["bad-release", "old-dump", "lost-fleet"];
 
 #[test]

@@ -5,8 +5,8 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use client_rest::ManagerClient;
 use dev_testkit::{ApiClient, FleetOptions, Kubeconfig, TestFleet};
-use fleet_client::ManagerClient;
 use fleet_model::{Cluster, CreateCluster};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;

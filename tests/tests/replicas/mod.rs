@@ -13,8 +13,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
+use client_rest::ManagerClient;
 use dev_testkit::{ApiClient, FleetOptions, Kubeconfig, Kubectl, TestFleet, check_time, is_root};
-use fleet_client::ManagerClient;
 use fleet_model::{Cluster, CreateCluster};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;

@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use base_ids::ClusterId;
+use client_rest::ManagerClient;
 use dev_testkit::{
     ApiClient, Kubeconfig, SmtpServer, binary_under_test, command_with_death_signal, free_port, spawn_child,
     tool,
 };
-use fleet_client::ManagerClient;
 use fleet_model::CellInfo;
 use jiff::Timestamp;
 use nix::sys::signal::Signal;

@@ -21,7 +21,7 @@ use proc_macro2::{Delimiter, TokenStream, TokenTree};
 
 /// The directories below `services/` whose code handles Kubernetes objects.
 const SCANNED: &[&str] =
-    &["api", "tenant", "node", "cloud/autoscaler", "cloud/controllers", "fleet/cell", "fleet/cell-backup"];
+    &["api", "tenant", "node", "cloud/autoscaler", "cloud/controllers", "cell/server", "cell/backup"];
 
 /// Methods whose first argument is a path.
 const ACCESSOR_METHODS: &[&str] = &[

@@ -1,6 +1,6 @@
 //! Lists all resources of an account that carry the fleet's ID, and deletes those that the operator confirms.
 //!
-//! Both read AWS directly, without the caches. Not here: deciding which resources are orphans (`fleet-manager`).
+//! Both read AWS directly, without the caches. Not here: deciding which resources are orphans (`manager-server`).
 
 use aws_sdk_ec2::primitives::DateTime;
 use aws_sdk_ec2::types::InstanceStateName;

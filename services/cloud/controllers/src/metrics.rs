@@ -1,6 +1,6 @@
 //! Counts what the cloud controllers of all clusters of a cell do. No label names a cluster.
 //!
-//! Not here: exporting the counts (`fleet-cell`).
+//! Not here: exporting the counts (`cell-server`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

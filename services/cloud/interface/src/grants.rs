@@ -5,7 +5,7 @@
 //! do not expire, and a provider that starts while no manager runs reads them from its disk. The secrets of application
 //! credentials are encrypted there (`grant_cipher`).
 //!
-//! Not here: checking calls (`server`), and deriving the grants (`fleet-manager-lifecycle`).
+//! Not here: checking calls (`server`), and deriving the grants (`manager-lifecycle`).
 
 use std::collections::BTreeMap;
 use std::io;

@@ -1,6 +1,6 @@
 //! Lists all resources of a project that carry the fleet's ID, and deletes those that the operator confirms.
 //!
-//! Not here: deciding which resources are orphans (`fleet-manager-lifecycle`).
+//! Not here: deciding which resources are orphans (`manager-lifecycle`).
 
 use std::collections::BTreeSet;
 

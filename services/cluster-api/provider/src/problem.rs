@@ -1,6 +1,6 @@
 //! Turns failures into the reason and the message of a condition and an Event. Each message says what to do.
 
-use fleet_client::ClientError;
+use client_rest::ClientError;
 
 /// The API server refuses an Event with a longer note.
 const MAX_MESSAGE_BYTES: usize = 1024;

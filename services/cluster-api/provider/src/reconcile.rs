@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base_ids::Slug;
-use fleet_client::{ManagerClient, cluster_path, encode_segment};
+use client_rest::{ManagerClient, cluster_path, encode_segment};
 use fleet_model::cluster_upgrade::UpgradeCluster;
 use fleet_model::key_rotation::ClusterKeys;
 use fleet_model::{

@@ -21,7 +21,7 @@ pub fn run(fleet: &TestFleet, sources: &Path) -> Result<Vec<ResultRow>> {
     let report: serde_json::Value = serde_json::from_slice(&output.stdout)?;
     let metric = |name: &str| report[name].as_u64().with_context(|| format!("no {name} in {report}"));
 
-    let dist = sources.join("services/fleet/console/web/dist/assets");
+    let dist = sources.join("services/manager/console/web/dist/assets");
     let uncompressed = total_bytes(&dist, "")?;
     let brotli = total_bytes(&dist, ".br")?;
 

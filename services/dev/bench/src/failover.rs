@@ -149,7 +149,7 @@ async fn create(
         }
         // The exec plug-in's credential. A kubeconfig with a certificate needs an RSA key, of which a manager
         // generates only about ten per second.
-        let path = format!("{}/token", fleet_client::cluster_path(&org, cluster.id));
+        let path = format!("{}/token", client_rest::cluster_path(&org, cluster.id));
         let access: ClusterAccessToken = manager.post(&path, None::<&()>).await?;
         let address = access.server.trim_start_matches("https://").parse()?;
         let server_name = access.tls_server_name.context("the cluster has no server name")?;

@@ -1,5 +1,5 @@
 //! The simulated network between cells. It has the same contract as the real transport (`peers` in
-//! `fleet/cell`).
+//! `cell/server`).
 //!
 //! A message arrives at most once, after any delay and in any order, even after its sender has seen the
 //! connection break. A connection ends immediately when the remote process exits, and otherwise after 600 ms

@@ -11,15 +11,15 @@ use crate::workspace;
 
 /// Files outside any package, by the start of their path, and the packages that read them.
 const READERS: &[(&str, &[&str])] = &[
-    ("migrations/", &["fleet-manager-db"]),
+    ("migrations/", &["manager-db"]),
     ("proto/", &["base-tunnel", "cloud-interface", "fleet-rpc", "store-kms", TERRAFORM]),
     ("proto/", &["node-csi", "node-devices", "node-runtime"]),
     ("terraform/", &[TERRAFORM]),
     ("services/cluster-api/manifests/", &[crate::cluster_api::PROVIDER, "xtask"]),
     ("services/run/packaging/", &["fleet-model", "host-config", "host-installer", "xtask"]),
-    ("tests/fixtures/", &["fleet-cell", "fleet-model", "fleet-rpc"]),
+    ("tests/fixtures/", &["cell-server", "fleet-model", "fleet-rpc"]),
     ("docs/operations/aws-iam-policy.json", &["cloud-aws"]),
-    ("docs/reference/", &["fleet-manager", TERRAFORM]),
+    ("docs/reference/", &["manager-server", TERRAFORM]),
 ];
 
 const TERRAFORM: &str = "terraform-provider-roadstead";
@@ -105,7 +105,7 @@ mod tests {
             (&["services/store/log/src/lib.rs"][..], only(&["store-log"])),
             (&["services/store/logger/src/lib.rs", "LICENSE"], only(&[])),
             (&["services/store/log/Cargo.toml", "tests/tests/up.rs"], only(&["store-log", END_TO_END])),
-            (&["migrations/0001_schema.sql"], only(&["fleet-manager-db"])),
+            (&["migrations/0001_schema.sql"], only(&["manager-db"])),
             (&["README.md"], only(&DOCUMENTATION_READERS)),
             (&["README.md", "Cargo.lock"], ChangedPackages::All),
         ] {

@@ -1,10 +1,10 @@
-//! Builds the web console (`services/fleet/console/web`) and runs its unit tests.
+//! Builds the web console (`services/manager/console/web`) and runs its unit tests.
 //!
 //! The machine's Node.js is used if it is new enough. Otherwise Node.js is installed from a PyPI package into
 //! the target directory, because Debian 12's version is two major versions too old for the bundler. A stamp
 //! file records a digest of the sources, so an unchanged console is not rebuilt.
 //!
-//! Not here: embedding the console, which the build script of `fleet-console` does.
+//! Not here: embedding the console, which the build script of `manager-console` does.
 
 use std::hash::{DefaultHasher, Hasher};
 use std::path::{Path, PathBuf};
@@ -28,7 +28,7 @@ fn is_supported_version((major, minor): (u32, u32)) -> bool {
 const NODE_PINS: &str = include_str!("../python/node.txt");
 
 /// The console's source directory, relative to the workspace.
-const WEB: &str = "services/fleet/console/web";
+const WEB: &str = "services/manager/console/web";
 
 /// The document from which the console's API types are generated, relative to the workspace.
 const OPENAPI: &str = "docs/reference/openapi.json";

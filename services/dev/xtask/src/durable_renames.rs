@@ -8,8 +8,8 @@ const MAX_DISTANCE: usize = 3;
 
 /// Files below `services` whose renames need no sync of their own, each with the reason.
 const EXEMPT: &[(&str, &str)] = &[
-    ("fleet/cell/src/assignments.rs", "`change_file` syncs"),
-    ("fleet/cli/src/commands/token_cache.rs", "a cache"),
+    ("cell/server/src/assignments.rs", "`change_file` syncs"),
+    ("client/cli/src/commands/token_cache.rs", "a cache"),
     ("node/dataplane/src/process.rs", "a socket"),
     ("node/devices/src/checkpoint.rs", "a damaged file is set aside again at the next start"),
     ("node/kubelet/src/gc/mod.rs", "a log is readable under both names"),

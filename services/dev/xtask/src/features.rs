@@ -14,7 +14,7 @@ const WORKSPACE_HACK: &str = "workspace-hack";
 
 /// Together, these packages use most dependencies. Resolving every package would take a minute.
 const SAMPLED_PACKAGES: [&str; 5] =
-    ["fleet-manager", "fleet-cell", "node-kubelet", "store-raft", "end-to-end"];
+    ["manager-server", "cell-server", "node-kubelet", "store-raft", "end-to-end"];
 
 pub fn check() -> Result<()> {
     for package in workspace()?.workspace_packages() {

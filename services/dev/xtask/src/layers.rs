@@ -14,18 +14,19 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("node", &["api", "base"]),
     ("cloud", &["api", "base"]),
     ("fleet", &["cloud", "api", "base"]),
-    ("host", &["fleet", "node", "cloud", "api", "base"]),
-    ("run", &["host", "fleet", "node", "cloud", "api", "base"]),
-    ("dev", &["run", "host", "fleet", "node", "cloud", "tenant", "store", "api", "base"]),
-    ("cluster-api", &["fleet", "base"]),
-    ("terraform", &["fleet", "base"]),
-    ("tests", &["dev", "fleet", "api", "base"]),
+    ("cell", &["fleet", "cloud", "tenant", "store", "api", "base"]),
+    ("manager", &["fleet", "cloud", "api", "base"]),
+    ("client", &["api", "base"]),
+    ("cluster-api", &["client", "base"]),
+    ("terraform", &["client", "base"]),
+    ("host", &["client", "manager", "cell", "fleet", "node", "cloud", "api", "base"]),
+    ("run", &["host", "client", "manager", "cell", "fleet", "node", "cloud", "api", "base"]),
+    ("dev", &["client", "fleet", "node", "cloud", "tenant", "store", "api", "base"]),
+    ("tests", &["dev", "client", "fleet", "api", "base"]),
 ];
 
 /// Packages that connect planes, with the extra planes that they may depend on.
 const BRIDGE_PACKAGES: &[(&str, &[&str])] = &[
-    ("fleet-cell", &["tenant", "store"]),
-    ("fleet-cell-backup", &["tenant", "store"]),
     // It runs one control plane without a cell.
     ("roadstead-envtest", &["tenant", "store"]),
     // Its machines are local nodes.
@@ -40,11 +41,11 @@ const EXCEPTIONS: &[(&str, &str)] = &[
     // A test calls a provider as a compromised cell would.
     ("end-to-end", "cloud-interface"),
     // The URLs that tenants give to the manager obey the same egress rules as their webhooks.
-    ("fleet-manager", "tenant-outbound"),
-    ("fleet-manager-core", "tenant-outbound"),
-    ("fleet-manager-events", "tenant-outbound"),
-    ("fleet-manager-identity", "tenant-outbound"),
-    ("fleet-manager-lifecycle", "tenant-outbound"),
+    ("manager-server", "tenant-outbound"),
+    ("manager-core", "tenant-outbound"),
+    ("manager-events", "tenant-outbound"),
+    ("manager-identity", "tenant-outbound"),
+    ("manager-lifecycle", "tenant-outbound"),
 ];
 
 /// The CLI that tenants download, which must also compile for macOS and stay small.
@@ -127,8 +128,8 @@ mod tests {
             ("store-raft", "store", "store", true),
             ("store-raft", "store", "api", false),
             ("node-kubelet", "node", "tenant", false),
-            ("fleet-manager", "fleet", "store", false),
-            ("fleet-cell", "fleet", "store", true),
+            ("manager-server", "fleet", "store", false),
+            ("cell-server", "fleet", "store", true),
             ("roadstead", "run", "node", true),
             ("api-kinds", "api", "dev", false),
             ("terraform-provider-roadstead", "terraform", "fleet", true),

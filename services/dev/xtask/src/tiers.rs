@@ -32,7 +32,7 @@ const RUN_LONG: &str = "run `cargo xtask test --long`";
 const SYSTEM_SAMPLE: [(&str, &str); 5] = [
     ("end-to-end", "node::kubectl_runs_a_real_deployment_on_a_real_node"),
     ("end-to-end", "recovery::fleet_survives_an_old_dump_a_lost_database_and_lost_cells"),
-    ("fleet-cell", "backup::a_lost_cluster_returns_with_its_identity"),
+    ("cell-server", "backup::a_lost_cluster_returns_with_its_identity"),
     ("end-to-end", "terraform::the_quickstart_works"),
     ("end-to-end", "console::console_supports_the_main_user_journey"),
 ];

@@ -4,7 +4,7 @@
 //! disk without a manager, and [`Member::spawn_heartbeats`] keeps the certificate and the fleet's settings
 //! current. The rest of the process uses them through a [`FleetLink`].
 //!
-//! Not here: the manager's side (`fleet-manager`), and what a member does with the settings.
+//! Not here: the manager's side (`manager-server`), and what a member does with the settings.
 
 mod address_search;
 mod disk;

@@ -3,7 +3,7 @@
 //! Managers choose it from the clocks of several machines, and send it to the cells. Each process reads it through a
 //! [`FleetClock`]. `docs/design/time.md` gives the reasons.
 //!
-//! Not here: the choice (`fleet_manager_core::clock`), and TLS, which uses each machine's own clock.
+//! Not here: the choice (`manager_core::clock`), and TLS, which uses each machine's own clock.
 
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;

@@ -1,6 +1,6 @@
 //! The reports of a fleet's members about their links and disks, and the problems that they show.
 //!
-//! Not here: collecting the reports (`fleet-manager-lifecycle`), and the other problems of a fleet (`status`).
+//! Not here: collecting the reports (`manager-lifecycle`), and the other problems of a fleet (`status`).
 
 use std::collections::{BTreeMap, BTreeSet};
 

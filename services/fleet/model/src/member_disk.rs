@@ -3,7 +3,7 @@
 //! A disk has a [`DiskHistory`] that only grows. A member reports it after storing it, so the managers' record is never
 //! ahead of the real disk. Start reading at [`MemberDisks::check`]; `docs/design/copies.md` gives the reasons.
 //!
-//! Not here: the file (`fleet-member`), and the row (`fleet-manager-operations`).
+//! Not here: the file (`fleet-member`), and the row (`manager-operations`).
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;

@@ -1,6 +1,6 @@
 //! The operations of the REST API that a caller may use, so that a client can hide the others.
 //!
-//! Not here: the rules themselves (the route table in `fleet-manager-http`), and permissions within a cluster, which
+//! Not here: the rules themselves (the route table in `manager-http`), and permissions within a cluster, which
 //! its Kubernetes API reports.
 
 use serde::{Deserialize, Serialize};

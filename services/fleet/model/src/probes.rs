@@ -1,6 +1,6 @@
 //! The results of the managers' probes, as the fleet's status shows them.
 //!
-//! Not here: sending probes (`fleet-manager-prober`), and comparing cells during an upgrade (`release_check`).
+//! Not here: sending probes (`manager-prober`), and comparing cells during an upgrade (`release_check`).
 
 use std::fmt;
 

@@ -2,7 +2,7 @@
 //!
 //! [`ReleaseCheck`] adds up samples of the fleet's status. It does no I/O.
 //!
-//! Not here: taking the samples, and stopping the upgrade (`fleet-client`).
+//! Not here: taking the samples, and stopping the upgrade (`client-rest`).
 
 use std::collections::{BTreeMap, BTreeSet};
 

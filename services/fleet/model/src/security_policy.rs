@@ -1,6 +1,6 @@
 //! The requirements that an organization can set for its people and for operators.
 //!
-//! Not here: enforcing them (`security_policy` in `fleet-manager-identity`).
+//! Not here: enforcing them (`security_policy` in `manager-identity`).
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;

@@ -3,7 +3,7 @@
 //! [`plan`] orders the members, [`health_problems`] and [`loses_quorum`] guard each step, and [`finalize`]
 //! chooses the next data format. They take the last observed state of the fleet and do no I/O.
 //!
-//! Not here: executing the steps (`fleet-client`), and the meaning of a format (`version`).
+//! Not here: executing the steps (`client-rest`), and the meaning of a format (`version`).
 
 use std::collections::BTreeSet;
 

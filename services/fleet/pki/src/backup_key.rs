@@ -3,7 +3,7 @@
 //! A backup key is a list of *key generations* of 32 random bytes each, newest first. The newest one encrypts, and all
 //! of them decrypt. The wrapped list is bound to the cluster's ID, and is stored with the cluster's backup.
 //!
-//! Not here: which cell may have which key (`fleet-manager-operations`), and the use of a key (`store-backup`).
+//! Not here: which cell may have which key (`manager-operations`), and the use of a key (`store-backup`).
 
 use std::io;
 

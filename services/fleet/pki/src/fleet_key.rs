@@ -3,7 +3,7 @@
 //! During a rotation it consists of several keys. The *active* one encrypts and signs, and all of them decrypt and
 //! verify. A ciphertext does not name its key, so each is tried.
 //!
-//! Not here: the file (`key_file`), and the steps of a rotation (`fleet-manager-operations`).
+//! Not here: the file (`key_file`), and the steps of a rotation (`manager-operations`).
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -125,7 +125,7 @@ impl FleetKey {
 
     /// Encrypts and authenticates `plaintext` with AES-256-GCM, under a key derived for `purpose`.
     ///
-    /// A result that is stored must be known to the rotation (`reencrypt` in `fleet-manager-core`), or it becomes
+    /// A result that is stored must be known to the rotation (`reencrypt` in `manager-core`), or it becomes
     /// unreadable when its key is retired.
     pub fn encrypt(&self, purpose: &str, plaintext: &[u8]) -> Vec<u8> {
         let nonce: [u8; NONCE_LEN] = rand::random();

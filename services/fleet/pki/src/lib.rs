@@ -21,7 +21,7 @@
 //! ```
 //!
 //! Not here: X.509 encoding and signing (`base-net`), a cluster's own CAs (`tenant-auth`), the storage and rotation
-//! of the fleet CA (`fleet-manager`), and a member's files (`fleet-member`).
+//! of the fleet CA (`manager-server`), and a member's files (`fleet-member`).
 
 mod backup_key;
 mod fleet_key;

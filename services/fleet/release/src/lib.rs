@@ -3,7 +3,7 @@
 //! The directory is named after the version, and [`ClientFile`] names its files. The operator calls [`sign`] offline,
 //! and a manager calls [`verify`] before it offers anything. `docs/design/clients.md` gives the reasons.
 //!
-//! Not here: serving the files (`fleet-manager-downloads`), and the text that is signed for node agents
+//! Not here: serving the files (`manager-downloads`), and the text that is signed for node agents
 //! (`fleet-model`).
 
 mod files;

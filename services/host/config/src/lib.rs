@@ -30,7 +30,7 @@ pub use member::{
 };
 pub use values::{ByteSize, TimeSpan};
 
-use fleet_cli::exit::CliError;
+use client_cli::exit::CliError;
 
 /// The smallest Jaro similarity (0 to 1) at which a known key is suggested for an unknown one. It accepts a
 /// typing error or two, but not an unrelated word.

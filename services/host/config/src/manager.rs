@@ -9,18 +9,18 @@ use anyhow::{Context, Result, anyhow};
 use base_files::{ensure_private_dir, read_text, write_private};
 use base_ids::{FleetMemberId, Slug};
 use base_object_store::OpenError;
-use fleet_cell::DirectoryBackupKey;
-use fleet_cli::exit::CliError;
-use fleet_cli::layout::DataDirLayout;
-use fleet_manager::{
-    ClientsConfig, DatabaseUrl, EgressConfig, HttpsConfig, MailConfig, MailDestination, ManagerConfig,
-};
+use cell_server::DirectoryBackupKey;
+use client_cli::exit::CliError;
+use client_cli::layout::DataDirLayout;
 use fleet_model::fleet::{BackupSettings, ClusterSettings, FleetRole};
 use fleet_model::shard::ShardName;
 use fleet_model::sign_up::SignUpRules;
 use fleet_model::{AddressRange, HostPort, SecretString};
 use fleet_pki::{BackupKeyWrapper, FleetKey};
 use fleet_release::ReleasePublicKey;
+use manager_server::{
+    ClientsConfig, DatabaseUrl, EgressConfig, HttpsConfig, MailConfig, MailDestination, ManagerConfig,
+};
 use serde::{Deserialize, Serialize};
 
 use super::member::{EgressSection, ProxyProtocolSection};
@@ -328,7 +328,7 @@ impl ManagerFile {
                 "api.tls and api.acme need api.url, with the name that the certificate is for",
             ),
             (
-                api.url.as_deref().is_none_or(|url| fleet_cli::args::parse_server(url).is_ok()),
+                api.url.as_deref().is_none_or(|url| client_cli::args::parse_server(url).is_ok()),
                 "api.url must have the form https://HOST or https://HOST:PORT",
             ),
             (

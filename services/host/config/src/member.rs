@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
 use base_ids::{CellId, FleetMemberId, Slug};
-use fleet_cell::{ActivityConfig, BackupConfig, CellConfig, EgressConfig, ProviderConfig};
+use cell_server::{ActivityConfig, BackupConfig, CellConfig, EgressConfig, ProviderConfig};
 use fleet_member::MemberReport;
 use fleet_model::HostPort;
 use fleet_model::fleet::FleetRole;

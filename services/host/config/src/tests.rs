@@ -18,7 +18,7 @@ fn error_of(role: FleetRole, text: &str) -> String {
         _ => MemberSettings::load(role, &path).map(drop),
     };
     let error = error.expect_err(text);
-    assert_eq!(fleet_cli::exit::code(&error), fleet_cli::exit::USAGE, "{text}");
+    assert_eq!(client_cli::exit::code(&error), client_cli::exit::USAGE, "{text}");
     error.to_string().replace(&format!("{}/", dir.path().display()), "")
 }
 

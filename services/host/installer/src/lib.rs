@@ -340,7 +340,7 @@ fn run(command: &mut Command) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fleet_cli::exit::{NOT_A_MEMBER, USAGE};
+    use client_cli::exit::{NOT_A_MEMBER, USAGE};
 
     #[test]
     fn units_match_the_default_paths_and_exit_codes() {

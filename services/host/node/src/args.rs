@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-use fleet_cli::args::cloud::parse_public_key;
-use fleet_cli::args::{examples, parse_duration};
+use client_cli::args::cloud::parse_public_key;
+use client_cli::args::{examples, parse_duration};
 
 #[derive(Debug, Subcommand)]
 pub enum NodeCommand {

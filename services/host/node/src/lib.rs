@@ -2,7 +2,7 @@
 //!
 //! Not here: the node's components (`node-agent`), and its systemd service (`host-installer`).
 
-// The print macros panic on a closed pipe. Use `fleet_cli::output` instead.
+// The print macros panic on a closed pipe. Use `client_cli::output` instead.
 #![deny(clippy::print_stdout, clippy::print_stderr)]
 
 mod args;

@@ -37,10 +37,10 @@ pub fn confine(role: FleetRole, options: &RunOptions) -> Result<Confinement> {
 fn prepare_cell(config: &Path) -> Result<AllowedPaths> {
     let file = CellFile::load(config)?;
     let settings = file.member();
-    fleet_cell::check_format(&settings.data_dir).map_err(fleet_cell::CellError::from)?;
+    cell_server::check_format(&settings.data_dir).map_err(cell_server::CellError::from)?;
     let member = load_member(&settings)?;
     if file.encryption.key_file.is_some() {
-        fleet_cell::create_missing_key_file(&file.to_cell_config(cell_id(&member)))?;
+        cell_server::create_missing_key_file(&file.to_cell_config(cell_id(&member)))?;
     }
 
     let mut read = file.allow_paths.read.clone();

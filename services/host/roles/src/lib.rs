@@ -6,7 +6,7 @@
 //! Not here: the configuration files (`host-config`), the first set-up of a machine (`host-setup`), and nodes
 //! (`host-node`).
 
-// The print macros panic on a closed pipe. Use `fleet_cli::output` instead.
+// The print macros panic on a closed pipe. Use `client_cli::output` instead.
 #![deny(clippy::print_stdout, clippy::print_stderr)]
 
 pub mod cloud_local;

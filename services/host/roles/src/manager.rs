@@ -6,9 +6,9 @@ use anyhow::Result;
 use base_clock::SystemClock;
 use base_files::{DiskProbe, write_private};
 use base_net::tasks::TaskGroup;
-use fleet_manager::Manager;
 use fleet_model::fleet::FleetRole;
 use host_config::{ManagerFile, remove_if_present};
+use manager_server::Manager;
 
 use super::process::ServiceProcess;
 use crate::RunOptions;

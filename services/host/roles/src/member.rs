@@ -10,9 +10,9 @@ use anyhow::{Result, anyhow, bail};
 use base_files::write_private;
 use base_ids::CellId;
 use base_net::tasks::TaskGroup;
+use cell_server::{Cell, CellConfig};
+use client_cli::exit::CliError;
 use cloud_interface::{IDENTITY_FILE, ProviderIdentity};
-use fleet_cell::{Cell, CellConfig};
-use fleet_cli::exit::CliError;
 use fleet_gateway::{Gateway, GatewayConfig};
 use fleet_member::{Member, MemberCredentials, MemberError};
 use fleet_model::fleet::{ALL_NETWORKS, FleetRole};
@@ -166,7 +166,7 @@ pub(crate) async fn run_cell(args: &RunOptions) -> Result<()> {
     let file = CellFile::load(&args.config_path(FleetRole::Cell))?;
     let mut settings = file.member();
     // Before anything is written to the directory.
-    fleet_cell::check_format(&settings.data_dir).map_err(fleet_cell::CellError::from)?;
+    cell_server::check_format(&settings.data_dir).map_err(cell_server::CellError::from)?;
     let (mut process, member) = start_process(args, &mut settings).await?;
     process.tasks.spawn(report_forbidden_backup_directories(file.clone(), member.clone()));
 

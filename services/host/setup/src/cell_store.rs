@@ -4,10 +4,10 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use base_ids::ClusterId;
-use fleet_cell::inspect::{CellInspector, KeyInfo, KeySource, ReplicaInfo};
-use fleet_cli::args::InspectArgs;
-use fleet_cli::layout::config_file;
-use fleet_cli::output::{TableColumns, print_line, print_list, print_stderr};
+use cell_server::inspect::{CellInspector, KeyInfo, KeySource, ReplicaInfo};
+use client_cli::args::InspectArgs;
+use client_cli::layout::config_file;
+use client_cli::output::{TableColumns, print_line, print_list, print_stderr};
 use fleet_model::fleet::FleetRole;
 use futures::future::LocalBoxFuture;
 use host_config::CellFile;
@@ -88,7 +88,7 @@ pub fn force_new_groups(config: PathBuf, clusters: Vec<ClusterId>) -> LocalBoxFu
 async fn recover(config: &Path, clusters: &[ClusterId]) -> Result<()> {
     let file = CellFile::load(config)?;
     let id = member::cell_id(&member::load_member(&file.member())?);
-    let outcomes = fleet_cell::force_new_groups(&file.to_cell_config(id), clusters).await;
+    let outcomes = cell_server::force_new_groups(&file.to_cell_config(id), clusters).await;
     let ownership = give_store_to_directory_owner(&file.member().data_dir);
     let mut failed = 0;
     for (cluster, outcome) in

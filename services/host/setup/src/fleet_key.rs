@@ -5,8 +5,8 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Result, ensure};
-use fleet_cli::args::ConnectionArgs;
-use fleet_cli::output::print_line;
+use client_cli::args::ConnectionArgs;
+use client_cli::output::print_line;
 use fleet_pki::FleetKey;
 use futures::future::LocalBoxFuture;
 
@@ -27,7 +27,7 @@ pub fn retire(
     delete_old_dumps: bool,
 ) -> LocalBoxFuture<'static, Result<()>> {
     Box::pin(async move {
-        let client = fleet_cli::manager_client(&connection)?;
+        let client = client_cli::manager_client(&connection)?;
         let active_key = client.fleet_key().await?.active_key;
         ensure!(
             FleetKey::load(&key_file)?.ids().contains(&active_key),

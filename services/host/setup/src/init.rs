@@ -6,9 +6,8 @@ use std::path::{Path, absolute};
 
 use anyhow::{Context, Result, ensure};
 use base_files::{read_text, write_private};
-use fleet_cli::args::InitArgs;
-use fleet_cli::output::print_line;
-use fleet_manager::DatabaseUrl;
+use client_cli::args::InitArgs;
+use client_cli::output::print_line;
 use fleet_model::SecretString;
 use fleet_model::fleet::FleetRole;
 use fleet_pki::FleetKey;
@@ -16,6 +15,7 @@ use futures::future::LocalBoxFuture;
 use host_config::{BackupSection, ManagerFile};
 use host_installer::SystemdService;
 use host_roles::manager::write_client_files;
+use manager_server::DatabaseUrl;
 
 /// Runs `roadstead fleet init`.
 pub fn run(args: InitArgs) -> LocalBoxFuture<'static, Result<()>> {
@@ -51,9 +51,9 @@ async fn execute(args: InitArgs) -> Result<()> {
     let has_password = !is_initialized || layout.admin_password().exists();
     let password =
         if has_password { load_or_create_password(&layout.admin_password())? } else { random_password()? };
-    let fleet = fleet_manager::init_fleet(&database, &key).await?;
+    let fleet = manager_server::init_fleet(&database, &key).await?;
     if !is_initialized || !layout.admin_token().exists() {
-        let token = fleet_manager::create_first_operator(&database, &args.email, &password).await?;
+        let token = manager_server::create_first_operator(&database, &args.email, &password).await?;
         write_private(&layout.admin_token(), format!("{token}\n").as_bytes())?;
     }
     write_client_files(&file, &url, &fleet.ca_pem)?;
@@ -97,7 +97,7 @@ async fn execute(args: InitArgs) -> Result<()> {
 
 /// Fails if the store has dumps that `key` decrypts, because the empty database then replaces a lost one.
 async fn check_no_fleet_to_recover(backup: &BackupSection, key: &FleetKey, config: &Path) -> Result<()> {
-    let has_dump = fleet_manager::has_readable_dump(&backup.url, &store_options(backup)?, key)
+    let has_dump = manager_server::has_readable_dump(&backup.url, &store_options(backup)?, key)
         .await
         .with_context(|| format!("failed to look for an existing fleet in {}", backup.url))?;
     ensure!(
@@ -133,7 +133,7 @@ pub async fn check_backup_store(backup: &BackupSection) -> Result<()> {
 
 /// Returns true if the database has a fleet CA, which only its own fleet key can decrypt.
 pub async fn is_initialized(database: &DatabaseUrl) -> Result<bool> {
-    fleet_manager::is_initialized(database)
+    manager_server::is_initialized(database)
         .await
         .with_context(|| format!("failed to read the database ({database})"))
 }

@@ -9,9 +9,9 @@ use std::path::{Path, PathBuf, absolute};
 
 use anyhow::{Context, Result};
 use base_files::{lock_dir, write_private};
-use fleet_cli::args::EnrollArgs;
-use fleet_cli::exit::CliError;
-use fleet_cli::output::print_line;
+use client_cli::args::EnrollArgs;
+use client_cli::exit::CliError;
+use client_cli::output::print_line;
 use fleet_member::{JoinOptions, Member, MemberError};
 use fleet_model::fleet::FleetRole;
 use futures::future::LocalBoxFuture;

@@ -6,7 +6,7 @@
 //!
 //! Not here: running a role (`host-roles`), the systemd units (`host-installer`), and nodes (`host-node`).
 
-// The print macros panic on a closed pipe. Use `fleet_cli::output` instead.
+// The print macros panic on a closed pipe. Use `client_cli::output` instead.
 #![deny(clippy::print_stdout, clippy::print_stderr)]
 
 pub mod cell_store;

@@ -5,14 +5,14 @@ use std::path::{Path, PathBuf, absolute};
 
 use anyhow::{Result, ensure};
 use base_files::write_private;
-use fleet_cli::args::RecoverArgs;
-use fleet_cli::output::{print_line, print_stderr};
-use fleet_manager::{OBJECTION_WAIT, RecoverOptions};
+use client_cli::args::RecoverArgs;
+use client_cli::output::{print_line, print_stderr};
 use fleet_model::fleet::FleetRole;
 use futures::future::LocalBoxFuture;
 use host_config::ManagerFile;
 use host_installer::SystemdService;
 use host_roles::manager::write_client_files;
+use manager_server::{OBJECTION_WAIT, RecoverOptions};
 
 /// Runs `roadstead fleet recover`.
 pub fn run(args: RecoverArgs) -> LocalBoxFuture<'static, Result<()>> {
@@ -28,7 +28,7 @@ pub fn take_over(config: PathBuf) -> LocalBoxFuture<'static, Result<()>> {
         host_installer::prepare_data_dir(FleetRole::Manager, file.layout().root())?;
 
         print_wait();
-        let outcome = fleet_manager::take_over(&config, OBJECTION_WAIT, jiff::Timestamp::now()).await;
+        let outcome = manager_server::take_over(&config, OBJECTION_WAIT, jiff::Timestamp::now()).await;
         host_installer::give_to_directory_owner(file.layout().root())?;
         Ok(print_line(&format!(
             "{} continues the fleet, with the owner ID {}. Start the managers, and release the brake once no other \
@@ -90,15 +90,15 @@ async fn execute(args: RecoverArgs) -> Result<()> {
     let now = jiff::Timestamp::now();
     let recovered = if let Some(production) = &args.drill_from {
         let production = ManagerFile::load(&absolute(production)?)?.to_read_only_config()?;
-        fleet_manager::start_drill(&config, &production, args.fleet_id, now).await?
+        manager_server::start_drill(&config, &production, args.fleet_id, now).await?
     } else if let Some(original) = &args.copy_from {
         let original = ManagerFile::load(&absolute(original)?)?.to_read_only_config()?;
-        fleet_manager::recover_into_new_store(&config, &original, options, now).await?
+        manager_server::recover_into_new_store(&config, &original, options, now).await?
     } else {
-        fleet_manager::recover_fleet(&config, options, now).await?
+        manager_server::recover_fleet(&config, options, now).await?
     };
     write_private(&layout.admin_token(), format!("{}\n", recovered.operator_token).as_bytes())?;
-    let fleet = fleet_manager::init_fleet(&config.database, &config.fleet_key).await?;
+    let fleet = manager_server::init_fleet(&config.database, &config.fleet_key).await?;
     write_client_files(&file, &url, &fleet.ca_pem)?;
     host_installer::give_to_directory_owner(layout.root())?;
     if !key_file.starts_with(layout.root()) {

@@ -12,16 +12,16 @@ use std::sync::Arc;
 
 use anyhow::{Context, Result, ensure};
 use base_clock::rfc3339;
-use fleet_cell::{BackupReader, DirectoryBackupKey};
-use fleet_cli::args::{OutputFormat, RecoverArgs};
-use fleet_cli::output::{TableColumns, print_line, print_list, print_stderr};
-use fleet_manager::{DatabaseUrl, ManagerConfig};
+use cell_server::{BackupReader, DirectoryBackupKey};
+use client_cli::args::{OutputFormat, RecoverArgs};
+use client_cli::output::{TableColumns, print_line, print_list, print_stderr};
 use fleet_model::fleet::FleetSecrets;
 use fleet_model::recovery::RecoveringCluster;
 use fleet_model::shard::ShardName;
 use fleet_pki::BackupKeyWrapper;
 use futures::stream::{self, StreamExt};
 use host_config::ManagerFile;
+use manager_server::{DatabaseUrl, ManagerConfig};
 
 /// Each read builds a whole cluster in memory.
 const MAX_CONCURRENT_READS: usize = 4;
@@ -42,14 +42,14 @@ pub(crate) async fn run(args: &RecoverArgs) -> Result<()> {
 
     let now = jiff::Timestamp::now();
     let (fleet, mut clusters) =
-        fleet_manager::rehearse_recovery(&config, args.fleet_id, &database, now).await?;
+        manager_server::rehearse_recovery(&config, args.fleet_id, &database, now).await?;
     if let Some(shard) = &args.list_backups {
         fleet.warnings.iter().for_each(|warning| print_stderr(&format!("warning: {warning}")));
         return print_prefixes(&config, shard, &clusters);
     }
 
     // This decrypts the fleet CA, as the recovery does.
-    fleet_manager::init_fleet(&DatabaseUrl::Sqlite(database), &config.fleet_key).await?;
+    manager_server::init_fleet(&DatabaseUrl::Sqlite(database), &config.fleet_key).await?;
     print_line(&format!(
         "the database of fleet {} would be recovered to {}, from the dump of {} and {} later changes",
         fleet.fleet,

@@ -3,11 +3,11 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
+use cell_server::ProviderConfig;
 use clap::Args;
-use fleet_cell::ProviderConfig;
-use fleet_cli::args::{BackupArgs, parse_duration};
-use fleet_manager::DatabaseUrl;
+use client_cli::args::{BackupArgs, parse_duration};
 use host_config::ByteSize;
+use manager_server::DatabaseUrl;
 
 #[derive(Debug, Args, Clone)]
 pub struct UpArgs {

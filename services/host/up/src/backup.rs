@@ -6,10 +6,10 @@ use std::path::{Path, absolute};
 
 use anyhow::{Context, Result, ensure};
 use base_files::{ensure_private_dir, read_text, write_private};
-use fleet_cell::BackupConfig;
-use fleet_cli::args::BackupArgs;
-use fleet_cli::layout::DataDirLayout;
-use fleet_cli::output::print_stderr;
+use cell_server::BackupConfig;
+use client_cli::args::BackupArgs;
+use client_cli::layout::DataDirLayout;
+use client_cli::output::print_stderr;
 use fleet_pki::FleetKey;
 use host_config::remove_if_present;
 use host_config::{BackupSection, LocalBackupSection, TimeSpan};

@@ -10,7 +10,7 @@ use std::os::unix::fs::{MetadataExt, symlink};
 use std::path::Path;
 
 use anyhow::{Context, Result};
-use fleet_cli::layout::DataDirLayout;
+use client_cli::layout::DataDirLayout;
 use fleet_release::{ClientFile, Platform, ReleaseKey, SIGNATURE, Version};
 use host_config::ClientsSection;
 use tokio::task::JoinHandle;

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use base_net::tasks::TaskGroup;
-use fleet_cli::layout::{DataDirLayout, config_file};
+use client_cli::layout::{DataDirLayout, config_file};
 use fleet_model::fleet::{FleetMember, FleetRole};
 use futures::future::join_all;
 use host_config::{CellFile, LocalBackupSection, ProviderEntry};

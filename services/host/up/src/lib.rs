@@ -2,9 +2,9 @@
 //! cells and nodes are child processes. Start with [`run`].
 //!
 //! Not here: what each child does (`host-roles`, `host-node`), and the paths in the data directory
-//! (`fleet_cli::layout`).
+//! (`client_cli::layout`).
 
-// The print macros panic on a closed pipe. Use `fleet_cli::output` instead.
+// The print macros panic on a closed pipe. Use `client_cli::output` instead.
 #![deny(clippy::print_stdout, clippy::print_stderr)]
 
 mod args;
@@ -32,10 +32,10 @@ use base_ids::Slug;
 use base_net::tasks::TaskGroup;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use fleet_cli::args::DEFAULT_OPERATOR_EMAIL;
-use fleet_cli::layout::DataDirLayout;
-use fleet_cli::output::print_stderr;
-use fleet_client::{ClientError, ManagerClient};
+use client_cli::args::DEFAULT_OPERATOR_EMAIL;
+use client_cli::layout::DataDirLayout;
+use client_cli::output::print_stderr;
+use client_rest::{ClientError, ManagerClient};
 use fleet_model::plan::Subscription;
 use fleet_model::version::BuildVersion;
 use fleet_model::{AddressRange, Cluster, ClusterState, CreateCluster, OperationKind};
@@ -210,7 +210,7 @@ async fn bring_up(
     }
     manager::ensure_operator(layout, manager).await?;
     progress(&format!("manager on https://{}", manager.rest_address));
-    progress(&if fleet_console::is_built() {
+    progress(&if manager_console::is_built() {
         let password = layout.admin_password();
         format!(
             "console on https://{}: sign in as {DEFAULT_OPERATOR_EMAIL}, password in {}",

@@ -7,14 +7,14 @@ use base_admin::AdminServer;
 use base_clock::SystemClock;
 use base_files::{read_text, write_private};
 use base_net::tasks::TaskGroup;
-use fleet_cli::args::DEFAULT_OPERATOR_EMAIL;
-use fleet_cli::layout::DataDirLayout;
-use fleet_client::ManagerClient;
-use fleet_manager::{DatabaseUrl, FleetDirectory, Manager};
+use client_cli::args::DEFAULT_OPERATOR_EMAIL;
+use client_cli::layout::DataDirLayout;
+use client_rest::ManagerClient;
 use fleet_model::{CreateToken, EmailAddress, Role};
 use host_config::{BackupSection, ClientsSection, DatabaseSection, ManagerFile, PortSection};
 use host_roles::manager::maintain_client_files;
 use host_setup::init::{is_initialized, load_or_create_key, load_or_create_password};
+use manager_server::{DatabaseUrl, FleetDirectory, Manager};
 
 use super::{ANY_LOCAL_PORT, ZONE};
 use crate::UpArgs;
@@ -31,11 +31,11 @@ pub(super) struct LocalManager {
 pub(super) async fn prepare_database(options: &UpArgs, layout: &DataDirLayout) -> Result<DatabaseUrl> {
     let database = options.database.clone().unwrap_or_else(|| DatabaseUrl::Sqlite(layout.database()));
     let directory = fleet_directory(layout);
-    fleet_manager::verify_and_claim_database(&directory, &database, options.adopt_database).await?;
+    manager_server::verify_and_claim_database(&directory, &database, options.adopt_database).await?;
     let is_initialized = is_initialized(&database).await?;
     let key = load_or_create_key(&layout.fleet_key(), is_initialized)?;
     if !is_initialized {
-        fleet_manager::init_fleet(&database, &key).await?;
+        manager_server::init_fleet(&database, &key).await?;
     }
     Ok(database)
 }

@@ -9,7 +9,7 @@ use base_child::ChildSpec;
 use base_files::{ensure_private_dir, write_private};
 use base_ids::{CellId, FleetMemberId, Slug};
 use base_net::tasks::TaskGroup;
-use fleet_cli::layout::{DataDirLayout, config_file};
+use client_cli::layout::{DataDirLayout, config_file};
 use fleet_member::{JoinOptions, Member};
 use fleet_model::fleet::{FleetMember, FleetRole};
 use host_config::{

@@ -9,7 +9,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use base_net::tasks::TaskGroup;
-use fleet_cli::layout::DataDirLayout;
+use client_cli::layout::DataDirLayout;
 use host_roles::manager::CA_CHECK_INTERVAL;
 use rustix::process::geteuid;
 

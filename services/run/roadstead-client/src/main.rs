@@ -7,5 +7,5 @@ use std::process::ExitCode;
 fn main() -> ExitCode {
     // `cargo xtask` sets the variable.
     let commit = option_env!("ROADSTEAD_COMMIT").unwrap_or("unknown");
-    fleet_cli::main(format!("{} (commit {commit}, client only)", env!("CARGO_PKG_VERSION")).leak())
+    client_cli::main(format!("{} (commit {commit}, client only)", env!("CARGO_PKG_VERSION")).leak())
 }

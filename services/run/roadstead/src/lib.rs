@@ -1,8 +1,8 @@
 //! Parses the arguments of `roadstead`, and passes each command to the crate that implements it. Start with [`main`].
 //!
-//! Not here: the client commands (`fleet-cli`), and the commands that set up or run a component (the `host` plane).
+//! Not here: the client commands (`client-cli`), and the commands that set up or run a component (the `host` plane).
 
-// The print macros panic on a closed pipe. Use `fleet_cli::output` instead.
+// The print macros panic on a closed pipe. Use `client_cli::output` instead.
 #![deny(clippy::print_stdout, clippy::print_stderr)]
 
 mod cli;
@@ -12,18 +12,18 @@ mod doc_commands;
 use std::process::ExitCode;
 
 use anyhow::{Context, Result, anyhow};
+use cell_server::{CellError, FormatError};
 use clap::FromArgMatches;
-use fleet_cell::{CellError, FormatError};
-use fleet_cli::args::{
+use client_cli::args::{
     CellArgs, CellCommand, ClientArgs, ClientCommand, FleetCommand, FleetKeyCommand, FleetRecoveryCommand,
     GatewayCommand, ManagerCommand, ProviderCommand, RunArgs,
 };
-use fleet_cli::{Program, exit};
-use fleet_manager::{DbError, ManagerError};
+use client_cli::{Program, exit};
 use fleet_model::fleet::FleetRole;
 use fleet_model::version::BuildVersion;
 use host_roles::{Confinement, RunOptions};
 use host_setup::{cell_store, init, join, recover};
+use manager_server::{DbError, ManagerError};
 use tikv_jemalloc_ctl::background_thread;
 
 use crate::cli::{Cli, CliCommand};
@@ -154,7 +154,7 @@ async fn run(cli: Cli, version: &'static str, confinement: Confinement) -> Resul
             CellCommand::Recover { config, clusters, force_new_group: _ } => {
                 cell_store::force_new_groups(config, clusters).await
             }
-            verb => fleet_cli::run(ClientCommand::Cell(CellArgs { connection, verb }), program).await,
+            verb => client_cli::run(ClientCommand::Cell(CellArgs { connection, verb }), program).await,
         },
         CliCommand::Gateway(GatewayCommand::Join(args)) => join::run(FleetRole::Gateway, args).await,
         CliCommand::Gateway(GatewayCommand::Run(args)) => run_role(FleetRole::Gateway, args).await,
@@ -181,7 +181,7 @@ async fn run(cli: Cli, version: &'static str, confinement: Confinement) -> Resul
             verb: FleetCommand::Key(FleetKeyCommand::Retire { file_args, delete_old_dumps }),
             connection,
         })) => host_setup::fleet_key::retire(connection, file_args.key_file, delete_old_dumps).await,
-        CliCommand::Client(command) => fleet_cli::run(command, program).await,
+        CliCommand::Client(command) => client_cli::run(command, program).await,
     }
 }
 

@@ -5,7 +5,7 @@
 //! Segments are consecutive, so no operation lists the store, and a missing one is noticed. In a log that has reached
 //! its size limit, the oldest segments lose only the events of the sources that take the most space (`kept`).
 //!
-//! Not here: the meaning of the events, queues and timers (`fleet/cell-backup`).
+//! Not here: the meaning of the events, queues and timers (`cell/backup`).
 
 mod kept;
 pub(crate) mod shares;

@@ -12,7 +12,7 @@
 //!
 //! The tenant's audit log (`audit`) shares the backup's key and is destroyed with it.
 //!
-//! Not here: tasks and timers (`fleet/cell-backup`), the Raft log, the meaning of the stored bytes, and how a
+//! Not here: tasks and timers (`cell/backup`), the Raft log, the meaning of the stored bytes, and how a
 //! restore uses them (`tenant/restore`).
 
 mod audit;

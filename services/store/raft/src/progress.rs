@@ -1,6 +1,6 @@
 //! Reports whether a replica has a leader and keeps up with it. It sends no message.
 //!
-//! Not here: deciding how long a replica may lag, and what happens to its clients (`fleet-cell`).
+//! Not here: deciding how long a replica may lag, and what happens to its clients (`cell-server`).
 
 use base_ids::CellId;
 use openraft::async_runtime::WatchReceiver;

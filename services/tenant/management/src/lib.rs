@@ -5,7 +5,7 @@
 //! a new agent to the nodes. All of them work through the cluster's own API server.
 //!
 //! Not here: upstream's controllers (`tenant-controllers`), and the decisions of when to run these and with which
-//! settings (`fleet-cell`).
+//! settings (`cell-server`).
 
 pub mod addons;
 pub mod agent_updates;

@@ -8,7 +8,7 @@
 //! Planning parses each object only a few times, and never compares every object with every other. It calls [`pace`]
 //! for each object, so inside a job it shares the CPU and can be canceled.
 //!
-//! Not here: I/O. `store/backup` reads the past state, and `fleet/cell-backup` applies a plan.
+//! Not here: I/O. `store/backup` reads the past state, and `cell/backup` applies a plan.
 
 mod review;
 mod rules;

@@ -4,7 +4,7 @@
 //! All come from the OpenAPI document, so a new field needs no code here. A value of no fixed type is JSON text.
 
 use async_trait::async_trait;
-use fleet_client::{ClientError, ManagerClient, encode_segment};
+use client_rest::{ClientError, ManagerClient, encode_segment};
 use serde_json::Value;
 
 use crate::diagnostic::Diagnostic;

@@ -2,7 +2,7 @@
 
 use async_trait::async_trait;
 use base_ids::Slug;
-use fleet_client::{ClientError, ManagerClient};
+use client_rest::{ClientError, ManagerClient};
 use fleet_model::{ApiToken, CreateToken, CreatedToken, Role};
 
 use crate::diagnostic::Diagnostic;

@@ -2,7 +2,7 @@
 
 use async_trait::async_trait;
 use base_ids::{ClusterId, Slug};
-use fleet_client::{ClientError, ManagerClient};
+use client_rest::{ClientError, ManagerClient};
 use fleet_model::backup::CreateFork;
 use fleet_model::cluster_upgrade::KubernetesVersion;
 use fleet_model::labels::{Labels, LabelsPatch};
@@ -457,7 +457,7 @@ async fn change_version(
         );
     }
     let verb = if is_rollback { "rollback" } else { "upgrade" };
-    let path = format!("{}/{verb}", fleet_client::cluster_path(org, cluster.id));
+    let path = format!("{}/{verb}", client_rest::cluster_path(org, cluster.id));
     let request = serde_json::json!({"version": desired});
     let operation: fleet_model::Operation =
         ctx.client().post(&path, Some(&request)).await.map_err(|error| client_diagnostic(action, &error))?;

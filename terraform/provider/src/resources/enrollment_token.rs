@@ -4,7 +4,7 @@
 //! is usually part of a machine's user data, so a new token would replace a machine that has long since joined.
 
 use async_trait::async_trait;
-use fleet_client::{ClientError, ManagerClient};
+use client_rest::{ClientError, ManagerClient};
 use fleet_model::enrollment::{CreateEnrollmentToken, EnrollmentToken, check_host, check_zone};
 use fleet_model::fleet::FleetRole;
 use fleet_model::shard::ShardName;

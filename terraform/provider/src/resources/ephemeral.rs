@@ -150,7 +150,7 @@ impl EphemeralResource for ClusterCredentials {
         let org = ctx.organization(planned)?;
         let reference = planned.text("cluster").unwrap_or_default();
         let id = cluster_reference::require_id(ctx, &org, reference).await?;
-        let path = format!("{}/token", fleet_client::cluster_path(&org, id));
+        let path = format!("{}/token", client_rest::cluster_path(&org, id));
         let issued = ctx.client().post::<Value>(&path, None::<&()>).await;
         let issued =
             issued.map_err(|error| client_diagnostic(&format!("issue a token for {reference}"), &error))?;

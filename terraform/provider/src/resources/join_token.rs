@@ -3,7 +3,7 @@
 
 use async_trait::async_trait;
 use base_ids::Slug;
-use fleet_client::{ClientError, ManagerClient};
+use client_rest::{ClientError, ManagerClient};
 use fleet_model::{ClusterRef, CreateJoinToken, JoinToken};
 
 use crate::diagnostic::Diagnostic;

@@ -2,7 +2,7 @@
 
 use async_trait::async_trait;
 use base_ids::UserId;
-use fleet_client::ManagerClient;
+use client_rest::ManagerClient;
 use fleet_model::{CreateMember, Member, Role};
 
 use super::operator::check_email;

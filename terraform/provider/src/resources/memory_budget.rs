@@ -4,7 +4,7 @@
 
 use async_trait::async_trait;
 use base_ids::{ClusterId, Slug};
-use fleet_client::ClientError;
+use client_rest::ClientError;
 use fleet_model::store::UpdateStorage;
 
 use super::{cluster_reference, id_of};

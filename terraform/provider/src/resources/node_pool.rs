@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use base_ids::{NodePoolId, Slug};
-use fleet_client::{ClientError, ManagerClient};
+use client_rest::{ClientError, ManagerClient};
 use fleet_model::{
     ClusterRef, CreateNodePool, NodePool, NodePoolRef, NodePoolState, Taint, TaintEffect, UpdateNodePool,
     check_taints, merge_patch,

@@ -11,7 +11,7 @@
 use std::collections::BTreeMap;
 
 use async_trait::async_trait;
-use fleet_client::{ClientError, encode_segment};
+use client_rest::{ClientError, encode_segment};
 use fleet_model::merge_patch;
 use serde_json::{Value, json};
 

@@ -1,7 +1,7 @@
 //! `roadstead_service_account_token`: an API token that does not end with the person who created it.
 
 use async_trait::async_trait;
-use fleet_client::encode_segment;
+use client_rest::encode_segment;
 use fleet_model::CreatedToken;
 use fleet_model::sso::CreateServiceAccountToken;
 

@@ -2,7 +2,7 @@
 //! rebalancing.
 
 use async_trait::async_trait;
-use fleet_client::ClientError;
+use client_rest::ClientError;
 use fleet_model::merge_patch;
 use serde_json::{Value, json};
 

@@ -9,9 +9,9 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use base_ids::ClusterId;
 use clap::Subcommand;
-use fleet_cli::args::{Changes, ClientArgs, ClusterArgs, OutputArgs, examples};
-use fleet_cli::layout::DataDirLayout;
-use fleet_cli::output::{print_result, print_stderr};
+use client_cli::args::{Changes, ClientArgs, ClusterArgs, OutputArgs, examples};
+use client_cli::layout::DataDirLayout;
+use client_cli::output::{print_result, print_stderr};
 use futures::future::LocalBoxFuture;
 
 use super::{LoadResponse, LoadedImages, open_socket};
@@ -42,7 +42,7 @@ pub fn run_image_command(args: ClientArgs<ImageCommand>) -> LocalBoxFuture<'stat
         let file = File::open(&path).with_context(|| format!("failed to open {}", path.display()))?;
         ensure!(!file.metadata()?.is_dir(), "{} is a directory, not a tar file", path.display());
 
-        let (client, cluster) = fleet_cli::select_cluster(&args.connection, &cluster_args).await?;
+        let (client, cluster) = client_cli::select_cluster(&args.connection, &cluster_args).await?;
         let name = &cluster.name;
         let pools = client.node_pools(&cluster.organization, cluster.id).await?;
         ensure!(

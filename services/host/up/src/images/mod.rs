@@ -16,7 +16,7 @@ use std::io;
 use std::os::fd::AsRawFd;
 use std::path::Path;
 
-use fleet_cli::layout::DataDirLayout;
+use client_cli::layout::DataDirLayout;
 use serde::{Deserialize, Serialize};
 
 pub use command::{ImageCommand, run_image_command};

@@ -2,8 +2,8 @@
 
 use clap::error::ErrorKind;
 use clap::{Arg, Command, CommandFactory};
-use fleet_cli::args::examples_of;
-use fleet_cli::args::help::{MAX_UNGROUPED_COMMANDS, OTHER_COMMANDS};
+use client_cli::args::examples_of;
+use client_cli::args::help::{MAX_UNGROUPED_COMMANDS, OTHER_COMMANDS};
 
 use super::Cli;
 use super::reference::{commands, shell_words};

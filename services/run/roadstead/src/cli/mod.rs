@@ -1,4 +1,4 @@
-//! The top level of the command line. The arguments of each command are in `fleet-cli`, `host-up` and `host-node`.
+//! The top level of the command line. The arguments of each command are in `client-cli`, `host-up` and `host-node`.
 //!
 //! The tests in `reference.rs` parse the examples in the help, and generate `docs/reference/cli.md`. Those in
 //! `conventions.rs` check the rules that hold for all commands.
@@ -11,7 +11,7 @@ mod reference;
 use std::path::PathBuf;
 
 use clap::{CommandFactory, Parser, Subcommand};
-use fleet_cli::args::{
+use client_cli::args::{
     ClientArgs, ClientCommand, GatewayCommand, ManagerCommand, ProviderCommand, examples, help,
 };
 use host_node::NodeCommand;

@@ -7,7 +7,7 @@ use std::fmt::Write;
 use std::path::Path;
 
 use clap::{Arg, Command, CommandFactory};
-use fleet_cli::args::examples_of;
+use client_cli::args::examples_of;
 
 use super::Cli;
 
@@ -99,7 +99,7 @@ pub(super) fn shell_words(line: &str) -> Vec<&str> {
 fn render() -> String {
     let commands = commands();
     let mut page =
-        format!("{INTRODUCTION}\n{}.\n\n| Command | Description |\n|---|---|\n", fleet_cli::exit::HELP);
+        format!("{INTRODUCTION}\n{}.\n\n| Command | Description |\n|---|---|\n", client_cli::exit::HELP);
     for (name, command) in commands.iter().filter(|(_, command)| !command.has_subcommands()) {
         writeln!(page, "| [`{name}`](#{}) | {} |", name.replace(' ', "-"), command.get_about().unwrap())
             .unwrap();

@@ -3,7 +3,7 @@
 //! The leader runs [`run`], which ends when every add-on is applied, so an idle cluster has no work. Each add-on has
 //! an inventory in the cluster, which is therefore replicated and restored together with its objects.
 //!
-//! Not here: the catalog (`fleet-manager`).
+//! Not here: the catalog (`manager-server`).
 
 mod objects;
 

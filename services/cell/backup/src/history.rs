@@ -1,0 +1,262 @@
+//! Notices that a cluster's backup has a history which its replicas lack, and keeps that backup from being rewound.
+//!
+//! Every flush compares the two ([`BackupService::handle_conflict`]). [`BackupService::check_replica`] also does so
+//! before a replica serves. Any former host can forge a manifest, so a group with peers only pauses its backup.
+//!
+//! Not here: stopping a replica (`cell-server`), and signing notices (the manager).
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use base_ids::{CellId, ClusterId};
+use fleet_model::safeguards::{Safeguard, SafeguardMode};
+use fleet_pki::ReplicaGeneration;
+use futures::future::BoxFuture;
+use serde::{Deserialize, Serialize};
+use store_backup::{BackupBacklog, BackupError, BackupStore, MIN_REVISIONS_SKIPPED, is_from_later_recovery};
+use store_mvcc::{
+    HISTORY_COLLECTION, KeyPrecondition, KeySpace, Revision, StoreKey, StoredValue, WriteCommand, WriteOp,
+};
+use store_raft::RaftGroup;
+use tokio::time::{Instant, timeout};
+
+use crate::destination::DestinationState;
+use crate::recover::revision_of_time;
+use crate::{BackupService, MAX_FLUSH_ATTEMPTS, OpenCluster, POLL_INTERVAL, RestoreError, is_leader};
+
+/// Time that an opening replica waits for the backup store. It includes two managers that do not respond to a request for
+/// the backup key.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time without checks after a slow failure, so that an outage delays a cell's start only once.
+const OUTAGE_PAUSE: Duration = Duration::from_secs(30);
+/// A check that fails later than this counts as an outage.
+const SLOW_FAILURE: Duration = Duration::from_secs(1);
+const STARTUP_POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// Recoveries start at about the time in microseconds. A revision far beyond that is forged, and would leave none to use.
+const MAX_PLAUSIBLE_REVISION: u64 = 1 << 62;
+
+/// Evidence that a replica does not have its cluster's latest history. Cells store it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum HistoryConflict {
+    /// The cluster continues on other cells without this replica.
+    Replaced,
+    /// The only replica lacks the history that the backup has up to this revision.
+    SingleReplicaBehind(u64),
+    /// The same for a group with several replicas.
+    GroupBehind(u64),
+    /// The same while the safeguard only reported, so that the backup has continued from the replicas' state.
+    Rewound(u64),
+}
+
+#[derive(Default)]
+pub(crate) struct HistoryState {
+    conflicts: HashMap<ClusterId, HistoryConflict>,
+    no_checks_until: Option<Instant>,
+}
+
+/// The key that pauses a group's backup. A later leader may no longer have the events to find the conflict itself.
+fn pause_key() -> StoreKey {
+    StoreKey::new(HISTORY_COLLECTION, "conflict")
+}
+
+/// Returns the last revision of a paused backup. Any recovery that skips that revision ends the pause.
+pub(crate) fn paused_at(space: &KeySpace) -> Option<Revision> {
+    let revision = Revision(u64::from_le_bytes(*space.get(&pause_key())?.value.body.first_chunk()?));
+    (!is_from_later_recovery(space.revision(), revision)).then_some(revision)
+}
+
+impl BackupService {
+    /// Returns the conflicts that this process has found, and that are not resolved.
+    pub fn conflicts(&self) -> Vec<(ClusterId, HistoryConflict)> {
+        self.history.lock().conflicts.iter().map(|(id, conflict)| (*id, *conflict)).collect()
+    }
+
+    pub fn conflict(&self, id: ClusterId) -> Option<HistoryConflict> {
+        self.history.lock().conflicts.get(&id).copied()
+    }
+
+    pub fn set_conflict(&self, id: ClusterId, conflict: Option<HistoryConflict>) {
+        let Some(conflict) = conflict else {
+            self.history.lock().conflicts.remove(&id);
+            return;
+        };
+        // A replaced replica also fails its flushes, which says less.
+        if ![Some(conflict), Some(HistoryConflict::Replaced)].contains(&self.conflict(id)) {
+            self.history.lock().conflicts.insert(id, conflict);
+            tracing::error!(tenant = %id, ?conflict, "this replica does not have the cluster's latest history");
+        }
+    }
+
+    /// Looks for a notice that `replica` was replaced. With the key space of a single replica, it also compares that with
+    /// the backup. The result is in [`BackupService::conflict`]. Returns false if the backup could not be read in time.
+    pub fn check_replica(
+        &self,
+        replica: ReplicaGeneration,
+        single: Option<Arc<KeySpace>>,
+    ) -> BoxFuture<'_, bool> {
+        Box::pin(async move {
+            let started = Instant::now();
+            if self.history.lock().no_checks_until.is_some_and(|until| started < until) {
+                return false;
+            }
+            match timeout(CHECK_TIMEOUT, self.find_conflict(replica, single)).await {
+                Ok(Ok(None)) => return true,
+                Ok(Ok(conflict)) => {
+                    self.set_conflict(replica.cluster, conflict);
+                    return true;
+                }
+                _ if started.elapsed() < SLOW_FAILURE => {}
+                _ => {
+                    tracing::warn!(
+                        "failed to read a backup in time; replicas open without being compared with theirs"
+                    );
+                    self.history.lock().no_checks_until = Some(Instant::now() + OUTAGE_PAUSE);
+                }
+            }
+            false
+        })
+    }
+
+    async fn find_conflict(
+        &self,
+        replica: ReplicaGeneration,
+        single: Option<Arc<KeySpace>>,
+    ) -> Result<Option<HistoryConflict>, RestoreError> {
+        while matches!(*self.destination.read(), DestinationState::Starting) {
+            tokio::time::sleep(STARTUP_POLL_INTERVAL).await;
+        }
+
+        let id = replica.cluster;
+        let settings = self.link.settings.clone();
+        let find = move |store: &BackupStore| {
+            let notice = store.replacement_notice(id, replica.cell)?;
+            if notice.is_some_and(|notice| replica.is_replaced_by(&notice, &settings.borrow())) {
+                return Ok(Some(HistoryConflict::Replaced));
+            }
+            let Some(space) = single else { return Ok(None) };
+            match store.check_history(id, &BackupBacklog::new(tenant_restore::is_backed_up), &space) {
+                Err(BackupError::Ahead(last) | BackupError::Diverged(last)) => {
+                    Ok(Some(HistoryConflict::SingleReplicaBehind(last.0)))
+                }
+                checked => checked.map(|()| None),
+            }
+        };
+        self.run_blocking(&self.flushes, Some(id), find).await
+    }
+
+    /// Reacts to a flush that has found another history, which ends at `last`. Succeeds if the flush may be repeated.
+    pub(crate) async fn handle_conflict(
+        &self,
+        hosted: &dyn OpenCluster,
+        last: Revision,
+    ) -> Result<(), RestoreError> {
+        let group = hosted.group();
+        if is_from_later_recovery(group.space().revision(), last) {
+            // The operator has just accepted this state.
+            return Ok(());
+        }
+        let is_paused = paused_at(group.space()).is_some();
+        let mode = self.link.settings.borrow().safeguard_mode(Safeguard::BackupHistory);
+        if mode != SafeguardMode::Enforced {
+            if is_paused {
+                self.write(group, vec![WriteOp::Delete { key: pause_key(), expect: KeyPrecondition::Any }])
+                    .await?;
+            }
+            self.set_conflict(hosted.id(), Some(HistoryConflict::Rewound(last.0)));
+            hosted.backup().backlog.confirm_rewind(last);
+            return Ok(());
+        }
+
+        if group.progress().is_none() && !is_paused {
+            self.set_conflict(hosted.id(), Some(HistoryConflict::SingleReplicaBehind(last.0)));
+        } else if is_leader(hosted) {
+            if !is_paused {
+                let value =
+                    StoredValue { body: last.0.to_le_bytes().to_vec().into(), ..StoredValue::default() };
+                let pause = WriteOp::Put {
+                    key: pause_key(),
+                    value,
+                    expect: KeyPrecondition::Any,
+                    expires_at_ms: None,
+                    shared: false,
+                };
+                self.write(group, vec![pause]).await?;
+            }
+            self.set_conflict(hosted.id(), Some(HistoryConflict::GroupBehind(last.0)));
+        }
+        Err(BackupError::Diverged(last).into())
+    }
+
+    /// Makes `group` continue after the revisions of its backup, if the two conflict. The backup then continues as after a
+    /// recovery, and keeps its other history.
+    ///
+    /// # Errors
+    /// Fails if the group cannot write. The call can be repeated.
+    pub fn accept_state<'a>(
+        &'a self,
+        id: ClusterId,
+        group: &'a RaftGroup,
+    ) -> BoxFuture<'a, Result<(), RestoreError>> {
+        Box::pin(async move {
+            let current = group.read_index().await?;
+            let last = match self.conflict(id) {
+                Some(HistoryConflict::SingleReplicaBehind(last)) => Some(last),
+                _ => paused_at(group.space()).map(|last| last.0),
+            };
+            let Some(last) = last else { return Ok(()) };
+
+            // A forged manifest pauses the backup again, unless the operator has rolled it back.
+            let mut ops = vec![WriteOp::Delete { key: pause_key(), expect: KeyPrecondition::Any }];
+            if last <= MAX_PLAUSIBLE_REVISION {
+                let unused = Revision(last.max(current.0) + MIN_REVISIONS_SKIPPED);
+                ops.push(WriteOp::skip_to(unused.max(revision_of_time(self.clock.now()))));
+            }
+            self.write(group, ops).await?;
+            tracing::warn!(tenant = %id, backup_revision = last, "the operator has accepted the replicas' state");
+            Ok(())
+        })
+    }
+
+    /// Makes a group that was just forced skip the revisions which an earlier recovery may have served without a backup.
+    /// Call it after [`BackupService::check_replica`], which would take a conflict for a gap afterwards.
+    ///
+    /// # Errors
+    /// Fails if the group cannot write.
+    pub fn skip_used_revisions<'a>(
+        &'a self,
+        group: &'a RaftGroup,
+    ) -> BoxFuture<'a, Result<(), RestoreError>> {
+        Box::pin(self.write(group, vec![WriteOp::skip_to(revision_of_time(self.clock.now()))]))
+    }
+
+    /// Stores the managers' notice for a cell whose replica was replaced. Does nothing in a fleet without backups.
+    pub fn publish_replacement(
+        &self,
+        id: ClusterId,
+        cell: CellId,
+        notice: Vec<u8>,
+    ) -> BoxFuture<'_, Result<(), RestoreError>> {
+        Box::pin(async move {
+            let put = move |store: &BackupStore| store.put_replacement_notice(id, cell, &notice);
+            for _ in 0..MAX_FLUSH_ATTEMPTS {
+                match self.run_blocking(&self.flushes, Some(id), put.clone()).await {
+                    // A directory has one writer at a time, and a recovery causes several notices and a flush.
+                    Err(RestoreError::Backup(BackupError::Conflict)) => {
+                        tokio::time::sleep(POLL_INTERVAL).await
+                    }
+                    Err(RestoreError::Disabled) => return Ok(()),
+                    stored => return stored,
+                }
+            }
+            Err(BackupError::Conflict.into())
+        })
+    }
+
+    async fn write(&self, group: &RaftGroup, ops: Vec<WriteOp>) -> Result<(), RestoreError> {
+        let at_ms = self.clock.now().as_millisecond();
+        group.write(WriteCommand { ops, at_ms, ..WriteCommand::default() }).await?;
+        Ok(())
+    }
+}

@@ -1,0 +1,160 @@
+//! `roadstead cluster restore-points|restore|fork`, `roadstead history undelete` and `roadstead fleet verify-backups`.
+
+use anyhow::{Result, ensure};
+use client_rest::ManagerClient;
+use fleet_model::backup::{
+    CreateFork, RestoreCluster, RestoreResult, RestoreWindow, Undelete, VerifiedBackup,
+};
+
+use super::confirm::counted;
+use super::restore_preview::{Change, Decision, report_lost_volumes, review};
+use super::{FleetSession, TargetCluster, wait};
+use crate::args::{BackupCommand, OutputFormat, PreviewArgs};
+use crate::output::{TableColumns, print_list, print_result, print_stderr};
+
+const WINDOW_COLUMNS: TableColumns<RestoreWindow> = TableColumns {
+    names: &["FROM", "TO", "FIRST-REVISION", "LAST-REVISION"],
+    optional: &["FIRST-REVISION"],
+    row: |RestoreWindow { first, last }| {
+        vec![
+            first.time.to_string(),
+            last.time.to_string(),
+            first.revision.to_string(),
+            last.revision.to_string(),
+        ]
+    },
+};
+
+const VERIFICATION_COLUMNS: TableColumns<VerifiedBackup> = TableColumns {
+    names: &["ORGANIZATION", "CLUSTER", "ID", "RESULT"],
+    optional: &["ID"],
+    row: |backup| {
+        let result = backup.problem.as_deref().unwrap_or("ok").to_owned();
+        vec![backup.organization.to_string(), backup.name.to_string(), backup.id.to_string(), result]
+    },
+};
+
+/// Prints the results of a verification run, and fails if any backup is unusable or has no result yet.
+pub(super) async fn verify_backups(client: &ManagerClient, output: OutputFormat) -> Result<()> {
+    let run = client.verify_backups().await?;
+    print_list(output, &run.backups, &VERIFICATION_COLUMNS)?;
+    if run.unfinished == 0 && run.backups.is_empty() {
+        print_stderr("nothing was verified: the fleet has no clusters, or backups are disabled");
+    }
+    let failed = run.backups.iter().filter(|backup| backup.problem.is_some()).count();
+    let unfinished = match run.unfinished {
+        0 => String::new(),
+        count => format!("; {count} more have no result yet"),
+    };
+    ensure!(failed == 0, "failed to verify {failed} of {} backups{unfinished}", run.backups.len());
+    ensure!(
+        run.unfinished == 0,
+        "backups that have no result yet: {}; their verification continues, and `roadstead fleet status` shows \
+         failures and an unavailable backup store",
+        run.unfinished
+    );
+    Ok(())
+}
+
+pub(super) async fn run_backup_command(fleet: &FleetSession, command: BackupCommand) -> Result<()> {
+    let client = &fleet.client;
+    match command {
+        BackupCommand::RestorePoints { target, output_args } => {
+            let target = fleet.cluster(&target).await?;
+            let points = client.restore_points(&target.org, &target.cluster).await?;
+            if points.failing {
+                print_stderr("new changes currently cannot be backed up; see the log of the cluster's cell");
+            }
+            if points.incomplete {
+                print_stderr(
+                    "incomplete: a restore could not finish and left a partial state; run the restore again",
+                );
+            }
+            if points.restoring {
+                print_stderr("restoring: a restore is in progress");
+            }
+            print_list(output_args.output, &points.windows, &WINDOW_COLUMNS)
+        }
+        BackupCommand::Restore { target, to, with_rbac, preview_args, output_args } => {
+            let target = fleet.cluster(&target).await?;
+            let TargetCluster { org, cluster, .. } = &target;
+            let request = RestoreCluster {
+                point: to,
+                with_rbac,
+                replace_lost_volumes: preview_args.replace_lost_volumes,
+            };
+            let preview = client.preview_restore(org, cluster, &request).await;
+            let decision = review(Change::Restore, preview, &preview_args, output_args.output)?;
+            let Decision::Proceed { replace_lost_volumes } = decision else { return Ok(()) };
+
+            let result =
+                client.restore(org, cluster, &RestoreCluster { replace_lost_volumes, ..request }).await?;
+            report_lost_volumes(result.lost_volumes);
+            if result.rbac_withheld > 0 {
+                print_stderr(&format!(
+                    "roles and bindings not restored: {}; use --with-rbac to restore them",
+                    result.rbac_withheld
+                ));
+            }
+            print_result(output_args.output, &result, &describe_restore(&target, &result))
+        }
+        BackupCommand::Fork { target, name, at, replicas, preview_args, wait, output_args } => {
+            let TargetCluster { org, cluster: source, .. } = fleet.cluster(&target).await?;
+            let preview = client.preview_fork(&org, &source, at, preview_args.replace_lost_volumes).await;
+            let decision = review(Change::Fork, preview, &preview_args, output_args.output)?;
+            let Decision::Proceed { replace_lost_volumes } = decision else { return Ok(()) };
+
+            let request =
+                CreateFork { source: source.to_string(), name, point: at, replicas, replace_lost_volumes };
+            let mut fork = client.fork(&org, &request).await?;
+            if let Some(id) = fork.cluster.operation.filter(|_| wait.wait) {
+                wait::with_progress(client, &org, id, wait.timeout).await?;
+                fork.cluster = client.cluster(&org, fork.cluster.id).await?;
+            }
+
+            let subject = format!("cluster {} from {}", fork.cluster.name, fork.point);
+            let sentence = match fork.cluster.operation.filter(|_| !wait.wait) {
+                Some(id) => format!("Creating {subject}.\n{}", wait::follow_hint(&org, id)),
+                None => format!("Created {subject}. It has no nodes yet."),
+            };
+            print_result(output_args.output, &fork, &sentence)
+        }
+    }
+}
+
+fn describe_restore(target: &TargetCluster, result: &RestoreResult) -> String {
+    format!(
+        "Restored cluster {target} to {}.\nThis wrote {} and deleted {}. To undo it, run:\n  \
+         roadstead cluster restore {target} --org {} --to {}",
+        result.point,
+        counted(result.written, "object"),
+        result.deleted,
+        target.org,
+        result.previous_revision
+    )
+}
+
+pub(super) async fn undelete(
+    client: &ManagerClient,
+    target: &TargetCluster,
+    request: Undelete,
+    preview_args: &PreviewArgs,
+    output: OutputFormat,
+) -> Result<()> {
+    let preview = client.preview_undelete(&target.org, &target.cluster, &request).await;
+    let decision = review(Change::Undelete, preview, preview_args, output)?;
+    let Decision::Proceed { replace_lost_volumes } = decision else { return Ok(()) };
+
+    let request = Undelete { replace_lost_volumes, ..request };
+    let result = client.undelete(&target.org, &target.cluster, &request).await?;
+    report_lost_volumes(result.lost_volumes);
+
+    let sentence = format!(
+        "Brought back {} {} as it was at {:.0}. This wrote {}.",
+        request.resource,
+        request.name,
+        result.point.time,
+        counted(result.written, "object")
+    );
+    print_result(output, &result, &sentence)
+}

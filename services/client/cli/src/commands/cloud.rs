@@ -1,0 +1,322 @@
+//! `roadstead org cloud-account`, `roadstead fleet cloud-provider`, `cloud-orphans` and `agent-release`, and
+//! `roadstead cluster agents`.
+
+use std::path::Path;
+
+use anyhow::{Context, Result, ensure};
+use client_rest::ManagerClient;
+use fleet_model::agent_release::{
+    AgentRelease, ClusterAgentUpdate, NodeAgentStatus, parse_version, signed_text,
+};
+use fleet_model::cloud::{
+    CloudAccount, CloudAccountCheck, CloudAccountSetup, CloudOrphan, CloudOrphanDeletion,
+    CloudProviderAccess, CloudProviderSetup, CloudSweep, DeleteCloudOrphans,
+};
+use fleet_model::{CredentialKind, MachineType, Page};
+use fleet_release::{FileDigest, ReleaseKey};
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+
+use super::login::{read_password, read_secret_file};
+use super::{FleetSession, TargetCluster, connect};
+use crate::args::cloud::{
+    AgentReleaseCommand, CloudAccountCommand, CloudOrphansCommand, CloudProviderCommand,
+};
+use crate::args::{ConnectionArgs, OutputFormat};
+use crate::output::{
+    TableColumns, age, print, print_line, print_list, print_one, print_result, print_stderr, sanitize,
+};
+
+const PROVIDERS: &str = "/api/v1/fleet/cloud-providers";
+const ORPHANS: &str = "/api/v1/fleet/cloud-orphans";
+const RELEASE: &str = "/api/v1/fleet/agent-release";
+
+const SETUP_COLUMNS: TableColumns<[String; 4]> = TableColumns {
+    names: &["PROVIDER", "CREDENTIAL", "EXTERNAL ID", "PRINCIPAL"],
+    optional: &[],
+    row: |row| row.to_vec(),
+};
+
+const ACCOUNT_COLUMNS: TableColumns<CloudAccount> = TableColumns {
+    names: &["PROVIDER", "ROLE OR CREDENTIAL", "PROJECT", "SUBNETS"],
+    optional: &[],
+    row: |account| {
+        vec![
+            account.name.to_string(),
+            or_dash(account.role_arn.as_ref().or(account.application_credential_id.as_ref())),
+            or_dash(account.project_id.as_ref()),
+            account.subnet_ids.join(","),
+        ]
+    },
+};
+
+const CHECK_COLUMNS: TableColumns<CloudAccountCheck> = TableColumns {
+    names: &["PRINCIPAL OR PROJECT", "MISSING PERMISSIONS", "PROBLEMS"],
+    optional: &[],
+    row: |check| {
+        vec![
+            check.project_id.as_ref().unwrap_or(&check.provider_principal).clone(),
+            check.missing_permissions.join(","),
+            check.problems.join("; "),
+        ]
+    },
+};
+
+const ACCESS_COLUMNS: TableColumns<CloudProviderAccess> = TableColumns {
+    names: &["PROVIDER", "ORGANIZATIONS"],
+    optional: &[],
+    row: |rule| {
+        vec![
+            rule.name.to_string(),
+            rule.organizations.as_ref().map_or_else(|| "*".to_owned(), |all| all.join(",")),
+        ]
+    },
+};
+
+const ORPHAN_COLUMNS: TableColumns<CloudOrphan> = TableColumns {
+    names: &["PROVIDER", "ACCOUNT OF", "KIND", "ID", "CLUSTER", "RETAINED", "AGE"],
+    optional: &["CLUSTER", "AGE"],
+    row: |orphan| {
+        vec![
+            orphan.provider.clone(),
+            or_dash(orphan.organization.as_ref()),
+            orphan.kind.clone(),
+            orphan.id.clone(),
+            or_dash(orphan.cluster),
+            orphan.retained.to_string(),
+            or_dash(orphan.created_at.map(age)),
+        ]
+    },
+};
+
+const RELEASE_COLUMNS: TableColumns<AgentRelease> = TableColumns {
+    names: &["VERSION", "ARCHITECTURE", "PERCENT", "PAUSED", "URL"],
+    optional: &[],
+    row: |release| {
+        vec![
+            or_dash(release.version.as_ref()),
+            or_dash(release.architecture.as_ref()),
+            release.percent.unwrap_or(100).to_string(),
+            release.paused.unwrap_or_default().to_string(),
+            or_dash(release.url.as_ref()),
+        ]
+    },
+};
+
+const NODE_COLUMNS: TableColumns<NodeAgentStatus> = TableColumns {
+    names: &["NODE", "VERSION", "STATE", "MESSAGE"],
+    optional: &[],
+    row: |node| {
+        let state = json!(node.state).to_string().replace('"', "");
+        vec![node.name.clone(), node.version.clone(), state, node.message.clone()]
+    },
+};
+
+fn or_dash(value: Option<impl ToString>) -> String {
+    value.map_or_else(|| "-".to_owned(), |value| value.to_string())
+}
+
+/// Patches the item `name` of a collection, or creates it.
+async fn upsert<T: DeserializeOwned>(
+    client: &ManagerClient,
+    path: &str,
+    name: &str,
+    mut body: Value,
+) -> Result<T> {
+    match client.patch::<T>(&format!("{path}/{name}"), &body).await {
+        Err(error) if error.is_not_found() => {}
+        patched => return Ok(patched?),
+    }
+    body["name"] = json!(name);
+    Ok(client.post(path, Some(&body)).await?)
+}
+
+pub(super) async fn account(fleet: &FleetSession, command: CloudAccountCommand) -> Result<()> {
+    use CloudAccountCommand::{Check, Delete, Get, List, Set, Setup};
+    let org_args = match &command {
+        Setup { org_args, .. } | List { org_args, .. } | Delete { org_args, .. } => org_args,
+        Set { args, .. } | Get(args) | Check(args) => &args.org_args,
+    };
+    let organization = format!("/api/v1/organizations/{}", fleet.org(org_args).await?);
+    let client = &fleet.client;
+    let path = format!("{organization}/cloud-accounts");
+
+    match command {
+        Setup { output_args, .. } => {
+            let setup: CloudAccountSetup = client.get(&format!("{organization}/cloud-account-setup")).await?;
+            print_setup(output_args.output, &setup)
+        }
+        Set { role_arn, application_credential_id, application_credential_secret_file, subnet_ids, args } => {
+            let body = json!({
+                "role_arn": role_arn,
+                "application_credential_id": application_credential_id,
+                "application_credential_secret": application_credential_secret_file.as_deref().map(read_secret).transpose()?,
+                "subnet_ids": subnet_ids,
+            });
+            let saved: CloudAccount = upsert(client, &path, args.provider.as_str(), body).await?;
+            print_result(
+                args.output_args.output,
+                &saved,
+                &format!("Saved the cloud account at {}.", saved.name),
+            )
+        }
+        Get(args) => {
+            let account: CloudAccount = client.get(&format!("{path}/{}", args.provider)).await?;
+            print_one(args.output_args.output, &account, &ACCOUNT_COLUMNS)
+        }
+        List { output_args, .. } => {
+            print_list(output_args.output, &client.all_pages::<CloudAccount>(&path).await?, &ACCOUNT_COLUMNS)
+        }
+        Check(args) => {
+            let check: CloudAccountCheck =
+                client.post(&format!("{path}/{}/check", args.provider), None::<&()>).await?;
+            print_one(args.output_args.output, &check, &CHECK_COLUMNS)?;
+            ensure!(
+                check.missing_permissions.is_empty() && check.problems.is_empty(),
+                "the account has failed its check"
+            );
+            Ok(())
+        }
+        Delete { provider, .. } => {
+            client.delete(&format!("{path}/{provider}")).await?;
+            Ok(print_line(&format!("Deleted the cloud account at {provider}."))?)
+        }
+    }
+}
+
+fn read_secret(file: &Path) -> Result<String> {
+    if file == Path::new("-") {
+        Ok(read_password(true, "")?.expose().to_owned())
+    } else {
+        read_secret_file(file)
+    }
+}
+
+/// Prints a row for each provider. Only a role needs the external ID and the principal.
+fn print_setup(output: OutputFormat, setup: &CloudAccountSetup) -> Result<()> {
+    let to_row = |provider: &CloudProviderSetup| {
+        let name = provider.name.as_str();
+        match provider.credential_kind {
+            CredentialKind::Role => [name, "role", &setup.external_id, &provider.principal],
+            CredentialKind::ApplicationCredential => [name, "application credential", "-", "-"],
+        }
+        .map(str::to_owned)
+    };
+
+    let rows: Vec<[String; 4]> = setup.providers.iter().map(to_row).collect();
+    if rows.is_empty() && output.is_table() {
+        let id = sanitize(&setup.external_id);
+        print_stderr(&format!(
+            "No provider that takes your own account has responded. Your external ID is {id}."
+        ));
+    }
+    print(output, setup, &rows, &SETUP_COLUMNS)
+}
+
+pub(super) async fn provider(client: &ManagerClient, command: CloudProviderCommand) -> Result<()> {
+    match command {
+        CloudProviderCommand::List(output_args) => {
+            let mut rules: Vec<CloudProviderAccess> = client.all_pages(PROVIDERS).await?;
+            for offered in client.all_pages::<MachineType>("/api/v1/machine-types").await? {
+                if rules.iter().all(|rule| rule.name.as_str() != offered.provider) {
+                    rules.push(CloudProviderAccess { name: offered.provider.parse()?, organizations: None });
+                }
+            }
+            print_list(output_args.output, &rules, &ACCESS_COLUMNS)
+        }
+        CloudProviderCommand::Allow { provider, organizations, all, none } => {
+            let body = json!({"organizations": (none || !all).then_some(organizations)});
+            let rule: CloudProviderAccess = upsert(client, PROVIDERS, provider.as_str(), body).await?;
+            let allowed = match rule.organizations {
+                None => "All organizations".to_owned(),
+                Some(names) if names.is_empty() => "No organization".to_owned(),
+                Some(names) => format!("Only {}", names.join(", ")),
+            };
+            Ok(print_line(&sanitize(&format!("{allowed} may use {provider}.")))?)
+        }
+    }
+}
+
+pub(super) async fn orphans(client: &ManagerClient, command: CloudOrphansCommand) -> Result<()> {
+    let sweep: CloudSweep = client.get(ORPHANS).await?;
+    sweep.failures.iter().for_each(|failure| print_stderr(&format!("warning: {}", sanitize(failure))));
+    let (ids, confirm) = match command {
+        CloudOrphansCommand::List(output_args) => {
+            return print(output_args.output, &sweep, &sweep.items, &ORPHAN_COLUMNS);
+        }
+        CloudOrphansCommand::Delete { ids, confirm } => (ids, confirm),
+    };
+    let mut items = Vec::new();
+    for id in ids {
+        let found = sweep.items.iter().find(|orphan| orphan.id == id);
+        items.push(found.with_context(|| format!("{id} is not an orphan; nothing was deleted"))?.to_ref());
+    }
+    let request = DeleteCloudOrphans { items, confirm };
+    let outcomes: Page<CloudOrphanDeletion> =
+        client.post(&format!("{ORPHANS}/deletions"), Some(&request)).await?;
+    for CloudOrphanDeletion { kind, id, error } in &outcomes.items {
+        print_line(&sanitize(&format!("{kind} {id}: {}", error.as_deref().unwrap_or("deleted"))))?;
+    }
+    ensure!(outcomes.items.iter().all(|outcome| outcome.error.is_none()), "some resources were not deleted");
+    Ok(())
+}
+
+pub(super) async fn agents(
+    client: &ManagerClient,
+    target: &TargetCluster,
+    output: OutputFormat,
+) -> Result<()> {
+    let update: ClusterAgentUpdate = client.get(&target.path("agent-update")).await?;
+    print(output, &update, &update.items, &NODE_COLUMNS)
+}
+
+pub(super) async fn agent_release(connection: &ConnectionArgs, command: AgentReleaseCommand) -> Result<()> {
+    let patch = match command {
+        AgentReleaseCommand::Keygen { key_file } => {
+            return Ok(print_line(&ReleaseKey::create(&key_file)?.public_key().to_string())?);
+        }
+        AgentReleaseCommand::Sign { binary, release, architecture, key_file } => {
+            let architecture = architecture.unwrap_or_else(|| std::env::consts::ARCH.to_owned());
+            let signed = sign(&ReleaseKey::load(&key_file)?, &binary, &release, &architecture)?;
+            return Ok(print_line(&serde_json::to_string_pretty(&signed)?)?);
+        }
+        AgentReleaseCommand::Status(output_args) => {
+            let release: AgentRelease = connect(connection)?.client.get(RELEASE).await?;
+            return print_one(output_args.output, &release, &RELEASE_COLUMNS);
+        }
+        AgentReleaseCommand::Pause => json!({"paused": true}),
+        AgentReleaseCommand::Publish { file, url, percent } => {
+            let mut patch = match file {
+                // Its nulls clear the fields of the previous release.
+                Some(file) => json!(read_release(&file)?),
+                None => json!({"paused": null}),
+            };
+            if let Some(url) = url {
+                patch["url"] = json!(url);
+            }
+            if let Some(percent) = percent {
+                patch["percent"] = json!(percent);
+            }
+            patch
+        }
+    };
+
+    let release: AgentRelease = connect(connection)?.client.patch(RELEASE, &patch).await?;
+    print_one(OutputFormat::Table, &release, &RELEASE_COLUMNS)
+}
+
+fn read_release(path: &Path) -> Result<AgentRelease> {
+    let bytes = std::fs::read(path).with_context(|| format!("failed to read {}", path.display()))?;
+    serde_json::from_slice(&bytes)
+        .with_context(|| format!("{} is not a valid configuration file", path.display()))
+}
+
+fn sign(key: &ReleaseKey, binary: &Path, version: &str, architecture: &str) -> Result<Value> {
+    ensure!(parse_version(version).is_some(), "--release must have the form 1.2.3");
+    let sha256 = FileDigest::of_file(binary)?.sha256;
+    let signature = hex::encode(key.sign(signed_text(version, architecture, &sha256).as_bytes()));
+    Ok(json!({
+        "version": version, "architecture": architecture, "sha256": sha256, "signature": signature,
+        "public_key": key.public_key().to_string(),
+    }))
+}

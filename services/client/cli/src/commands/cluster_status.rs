@@ -1,0 +1,124 @@
+//! `roadstead cluster get`.
+
+use anyhow::Result;
+use client_rest::ManagerClient;
+use fleet_model::Cluster;
+use fleet_model::cluster_status::{ClusterCondition, ClusterStatus};
+use serde::Serialize;
+
+use super::confirm::counted;
+use crate::args::OutputFormat;
+use crate::output::{
+    TableColumns, age, format_deadline, print_document, print_fields, print_line, print_list, print_text,
+    sanitize,
+};
+
+#[derive(Serialize)]
+struct ClusterWithStatus {
+    #[serde(flatten)]
+    cluster: Cluster,
+    status: ClusterStatus,
+}
+
+const CONDITION_COLUMNS: TableColumns<ClusterCondition> = TableColumns {
+    names: &["CONDITION", "STATUS", "MESSAGE"],
+    optional: &[],
+    row: |condition| vec![condition.kind.clone(), condition.status.clone(), condition.message.clone()],
+};
+
+pub(super) async fn print(client: &ManagerClient, cluster: Cluster, output: OutputFormat) -> Result<()> {
+    let status = client.cluster_status(&cluster.organization, cluster.id).await?;
+    if !output.is_table() {
+        return print_document(output, &ClusterWithStatus { cluster, status });
+    }
+
+    print_fields(&fields(&cluster, &status))?;
+    if output == OutputFormat::Wide {
+        print_line("")?;
+        return print_list(output, &status.conditions, &CONDITION_COLUMNS);
+    }
+
+    let problems: Vec<String> = problems(&status.conditions)
+        .map(|condition| sanitize(&format!("  {}: {}", condition.kind, condition.message)))
+        .collect();
+    if problems.is_empty() { Ok(()) } else { print_text(&format!("\nProblems:\n{}", problems.join("\n"))) }
+}
+
+/// Returns the sentence that says when a time to live deletes the cluster, if it has one.
+pub(super) fn describe_expiry(cluster: &Cluster) -> Option<String> {
+    cluster.expires_at.map(|time| format!("Its time to live deletes it at {}.", format_deadline(time)))
+}
+
+fn fields(cluster: &Cluster, status: &ClusterStatus) -> Vec<(&'static str, String)> {
+    let state = match cluster.unavailable {
+        Some(_) => "unavailable".to_owned(),
+        None => format!("{}, {}", cluster.state.as_str(), cluster.activity.as_str()),
+    };
+    let zones =
+        if status.zones.is_empty() { String::new() } else { format!(" in {}", status.zones.join(", ")) };
+    let progressing =
+        status.conditions.iter().find(|item| item.kind == "Progressing" && item.status == "True");
+    let labels: Vec<String> = cluster.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
+
+    let fields = [
+        ("Name", Some(cluster.name.to_string())),
+        ("Organization", Some(cluster.organization.to_string())),
+        ("Health", Some(describe_health(&status.conditions))),
+        ("State", Some(state)),
+        ("In progress", progressing.map(|condition| condition.message.clone())),
+        ("Expires", cluster.expires_at.map(format_deadline)),
+        ("Kubernetes", Some(cluster.kubernetes_version.clone())),
+        ("Nodes", status.nodes.map(|nodes| format!("{} of {} Ready", nodes.ready, nodes.total))),
+        ("Control plane", Some(format!("{}{zones}", counted(cluster.replicas, "replica")))),
+        ("Endpoint", status.endpoint.clone()),
+        // A shared endpoint refuses a client that does not send this name.
+        ("TLS name", status.tls_server_name.clone()),
+        ("Protection", cluster.deletion_protection.then(|| "deletion is refused".to_owned())),
+        ("Labels", (!labels.is_empty()).then(|| labels.join(", "))),
+        ("Age", Some(age(cluster.created_at))),
+        ("ID", Some(cluster.id.to_string())),
+    ];
+    fields.into_iter().filter_map(|(label, value)| Some((label, value?))).collect()
+}
+
+/// Returns the conditions that are in their bad state. One from a newer manager is good if it is true.
+fn problems(conditions: &[ClusterCondition]) -> impl Iterator<Item = &ClusterCondition> {
+    conditions.iter().filter(|condition| match condition.kind.as_str() {
+        "Progressing" => false,
+        "Quarantined" => condition.status == "True",
+        _ => condition.status == "False",
+    })
+}
+
+fn describe_health(conditions: &[ClusterCondition]) -> String {
+    match problems(conditions).count() {
+        0 if conditions.iter().any(|condition| condition.status == "Unknown") => {
+            "no known problem".to_owned()
+        }
+        0 => "healthy".to_owned(),
+        count => counted(count, "problem"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_cluster_is_healthy_only_if_all_its_parts_are() {
+        for (conditions, expected) in [
+            ("Available=True Progressing=False Quarantined=False", "healthy"),
+            ("Available=True Progressing=True", "healthy"),
+            ("Available=True NodesReady=Unknown", "no known problem"),
+            ("Available=True NodePoolsHealthy=False", "1 problem"),
+            ("Available=True LoadBalancersHealthy=False Quarantined=True", "2 problems"),
+        ] {
+            let parse = |text: &str| {
+                let (kind, status) = text.split_once('=').unwrap();
+                ClusterCondition { kind: kind.to_owned(), status: status.to_owned(), message: String::new() }
+            };
+            let parsed: Vec<ClusterCondition> = conditions.split(' ').map(parse).collect();
+            assert_eq!(describe_health(&parsed), expected, "{conditions}");
+        }
+    }
+}

@@ -1,0 +1,120 @@
+//! `roadstead fleet org …` and `roadstead fleet cluster …`.
+
+use anyhow::Result;
+use base_ids::Slug;
+use client_rest::ManagerClient;
+use fleet_model::plan::Subscription;
+use fleet_model::replication::MoveReplica;
+use fleet_model::store::UpdateStorage;
+use serde_json::{Value, json};
+
+use super::{FleetSession, retained_volumes, shards, wait};
+use crate::args::{FleetClusterCommand, FleetOrgCommand, OutputFormat};
+use crate::output::{format_bytes, print_result, print_text};
+
+pub(super) async fn org(client: &ManagerClient, command: FleetOrgCommand) -> Result<()> {
+    match command {
+        FleetOrgCommand::Create { name, output_args } => {
+            let created = client.create_organization(&name).await?;
+            print_result(output_args.output, &created, &format!("Created organization {name}."))
+        }
+        FleetOrgCommand::Update { name, plan, output_args } => {
+            let subscription = update_subscription(client, &name, json!({"plan": plan})).await?;
+            print_result(
+                output_args.output,
+                &subscription,
+                &format!("Organization {name} has the plan {plan}."),
+            )
+        }
+        FleetOrgCommand::Suspend { name, reason } => {
+            update_subscription(client, &name, json!({"suspended": true, "suspension_reason": reason}))
+                .await?;
+            print_text(&format!("Organization {name} is suspended."))
+        }
+        FleetOrgCommand::Resume { name } => {
+            update_subscription(client, &name, json!({"suspended": false, "suspension_reason": null}))
+                .await?;
+            print_text(&format!("Organization {name} is no longer suspended."))
+        }
+        FleetOrgCommand::Shard { name, output_args } => shards::show(client, &name, output_args.output).await,
+        FleetOrgCommand::Move { name, shard, wait } => {
+            shards::move_organization(client, &name, shard, &wait).await
+        }
+        FleetOrgCommand::Release { name } => {
+            client.release_organization(&name).await?;
+            print_text(&format!("The deleted clusters of organization {name} are released from quarantine."))
+        }
+        FleetOrgCommand::NotifyRetainedVolumes { name, output_args } => {
+            retained_volumes::notify(client, &name, output_args.output).await
+        }
+        FleetOrgCommand::Delete { name } => {
+            client.delete_organization(&name).await?;
+            print_text(&format!("Deleted organization {name}."))
+        }
+    }
+}
+
+async fn update_subscription(client: &ManagerClient, org: &Slug, patch: Value) -> Result<Subscription> {
+    Ok(client.patch(&format!("/api/v1/organizations/{org}/subscription"), &patch).await?)
+}
+
+pub(super) async fn cluster(fleet: &FleetSession, command: FleetClusterCommand) -> Result<()> {
+    use FleetClusterCommand::{AcceptState, Move, Placement, Rebuild, Release, RotateKey, SetQuota};
+    let (Placement { target, .. }
+    | Move { target, .. }
+    | Release { target, .. }
+    | SetQuota { target, .. }
+    | RotateKey { target }
+    | AcceptState { target }
+    | Rebuild { target }) = &command;
+    let target = fleet.cluster(target).await?;
+    let org = &target.org;
+    let cluster = &target.cluster;
+    let client = &fleet.client;
+
+    match command {
+        Placement { output_args, .. } => super::upgrade::print_placement(
+            output_args.output,
+            &client.cluster_placement(org, cluster).await?,
+        ),
+        Move { from, to, wait, .. } => {
+            let done = format!("Moved the replica of cluster {target} off {from}.");
+            let operation = client.move_replica(org, cluster, &MoveReplica { from, to }).await?;
+            wait::report(client, operation, &wait, OutputFormat::Table, &done).await
+        }
+        Release { output_args, .. } => {
+            let released = client.release_cluster(org, cluster).await?;
+            print_result(
+                output_args.output,
+                &released,
+                &format!("Cluster {target} is released from quarantine."),
+            )
+        }
+        SetQuota { mib, keys, memory_mib, output_args, .. } => {
+            let quota_bytes = mib.map(|mib| mib << 20);
+            let change = UpdateStorage { quota_bytes, quota_keys: keys, quota_memory_mib: memory_mib };
+            let status = client.update_store(org, cluster, &change).await?;
+
+            let size = format_bytes(status.bytes.quota);
+            let mut sentence = format!("Cluster {target} may store {size} in {} keys.", status.keys.quota);
+            if let Some(memory) = status.memory {
+                sentence += &format!(" Each replica may use {} of memory.", format_bytes(memory.quota));
+            }
+            print_result(output_args.output, &status, &sentence)
+        }
+        RotateKey { .. } => {
+            client.rotate_data_keys(org, cluster).await?;
+            print_text(&format!("Every replica of cluster {target} has a new data key."))
+        }
+        AcceptState { .. } => {
+            client.accept_cluster_state(org, cluster).await?;
+            print_text(&format!("Cluster {target} continues from the state of its replicas."))
+        }
+        Rebuild { .. } => {
+            client.rebuild_cluster(org, cluster).await?;
+            print_text(&format!(
+                "Restoring cluster {target} from its backup. To follow it, run `roadstead fleet recovery-status`."
+            ))
+        }
+    }
+}

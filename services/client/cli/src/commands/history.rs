@@ -1,0 +1,367 @@
+//! `roadstead history …`. `list` and `diff` use the cluster's Kubernetes API through the manager's proxy.
+
+use anyhow::Result;
+use client_rest::{ManagerClient, encode_segment};
+use fleet_model::ApiToken;
+use fleet_model::backup::{RestoreTarget, Undelete};
+use fleet_model::history::{ChangePage, MAX_CHANGES_PER_PAGE, ObjectChange};
+use serde_json::Value;
+
+use super::FleetSession;
+use super::audit::with_query;
+use crate::args::history::{DiffArgs, HistoryArgs, HistoryCommand};
+use crate::exit::CliError;
+use crate::output::{TableColumns, print_line, print_list, print_stderr, sanitize};
+
+/// Unchanged lines around each change, as in `diff -u`.
+const CONTEXT_LINES: usize = 3;
+/// Limits the table of a comparison to 64 MB. Larger differences are shown as one replacement.
+const MAX_COMPARISONS: usize = 16 << 20;
+/// kubectl stores a copy of the applied object here, including a Secret's data.
+const LAST_APPLIED: &str = "/metadata/annotations/kubectl.kubernetes.io~1last-applied-configuration";
+/// The start of an API token's user name, which ends with its ID.
+const TOKEN_PREFIX: &str = "token:";
+
+const CHANGE_COLUMNS: TableColumns<ObjectChange> = TableColumns {
+    names: &["TIME", "REVISION", "TYPE", "RESOURCE", "NAMESPACE", "NAME", "USER", "MANAGER"],
+    optional: &["MANAGER", "NAMESPACE"],
+    row: |change| {
+        let or_dash = |text: &Option<String>| text.as_deref().unwrap_or("-").to_owned();
+        vec![
+            format!("{:.0}", change.time),
+            change.revision.to_string(),
+            change.change_type.as_str().to_owned(),
+            change.resource.clone(),
+            or_dash(&change.namespace),
+            change.name.clone(),
+            or_dash(&change.user),
+            or_dash(&change.manager),
+        ]
+    },
+};
+
+pub(super) async fn run(fleet: &FleetSession, command: HistoryCommand) -> Result<()> {
+    match command {
+        HistoryCommand::List(args) => history(fleet, args).await,
+        HistoryCommand::Diff(args) => diff(fleet, args).await,
+        HistoryCommand::Undelete { target, resource, name, namespace, preview_args, output_args } => {
+            let target = fleet.cluster(&target).await?;
+            let replace_lost_volumes = preview_args.replace_lost_volumes;
+            let request = Undelete { resource, namespace, name, replace_lost_volumes };
+            super::backup::undelete(&fleet.client, &target, request, &preview_args, output_args.output).await
+        }
+    }
+}
+
+async fn history(fleet: &FleetSession, args: HistoryArgs) -> Result<()> {
+    let path = fleet.cluster(&args.target).await?.path("proxy/history/changes");
+    let mut parts = args.object.iter().flat_map(|object| object.splitn(2, '/')).map(str::to_owned);
+    let filters = [
+        ("resource", parts.next()),
+        ("name", parts.next()),
+        ("namespace", args.namespace),
+        ("type", args.change_type),
+        ("since", args.range.since.map(|time| time.to_string())),
+        ("until", args.range.until.map(|time| time.to_string())),
+        ("system", Some(args.system.to_string())),
+    ];
+
+    let mut changes = Vec::<ObjectChange>::new();
+    let mut next = None;
+    while changes.len() < args.range.limit {
+        let limit = (args.range.limit - changes.len()).min(MAX_CHANGES_PER_PAGE);
+        let paging = [("limit", Some(limit.to_string())), ("continue", next)];
+        let url = with_query(&path, &[filters.as_slice(), paging.as_slice()].concat());
+        let page: ChangePage = fleet.client.get(&url).await?;
+        if page.oldest.is_none() {
+            print_stderr("the cluster has no backup, so it has no history");
+        }
+
+        changes.extend(page.items);
+        next = page.next;
+        if next.is_none() {
+            break;
+        }
+    }
+
+    if next.is_some() {
+        print_stderr("there may be older changes; use --limit or --until to see them");
+    }
+
+    let output = args.range.output_args.output;
+    let is_by_token =
+        |change: &ObjectChange| change.user.as_ref().is_some_and(|user| user.starts_with(TOKEN_PREFIX));
+    if output.is_table() && changes.iter().any(is_by_token) {
+        // Only admins may list API tokens, so other users see a token's ID alone.
+        let tokens = fleet.client.tokens(None).await.unwrap_or_default();
+        for change in &mut changes {
+            change.user = change.user.as_deref().map(|user| describe_user(user, &tokens));
+        }
+    }
+    print_list(output, &changes, &CHANGE_COLUMNS)
+}
+
+/// Puts an API token's description before its user name. The ID stays, because descriptions are not unique.
+fn describe_user(user: &str, tokens: &[ApiToken]) -> String {
+    let id = user.strip_prefix(TOKEN_PREFIX);
+    let token = tokens.iter().find(|token| id == Some(token.id.as_str()) && !token.description.is_empty());
+    token.map_or_else(|| user.to_owned(), |token| format!("{} ({user})", token.description))
+}
+
+async fn diff(fleet: &FleetSession, args: DiffArgs) -> Result<()> {
+    let client = &fleet.client;
+    let target = fleet.cluster(&args.target).await?;
+    let proxy = target.path("proxy");
+    let (resource, name) = &args.object;
+
+    let mut versions = [Value::Null, Value::Null];
+    for (point, version) in [args.from, args.to].into_iter().zip(&mut versions) {
+        let base = match point {
+            RestoreTarget::Latest => proxy.clone(),
+            RestoreTarget::Revision(revision) => format!("{proxy}/history/{revision}"),
+            RestoreTarget::Time(_) => {
+                let resolved = client.restore_point(&target.org, &target.cluster, point).await?;
+                format!("{proxy}/history/{}", resolved.revision)
+            }
+        };
+
+        let Some(collection) = find_collection(client, &base, resource, &args.namespace).await? else {
+            continue;
+        };
+        *version = match client.get(&format!("{collection}/{}", encode_segment(name))).await {
+            Err(error) if error.is_not_found() => Value::Null,
+            result => result?,
+        };
+    }
+
+    let [mut before, mut after] = versions;
+    if before.is_null() && after.is_null() {
+        let message = format!(
+            "{resource}/{name} exists at neither --from nor --to; check its type, name and namespace"
+        );
+        return Err(CliError::NotFound(message).into());
+    }
+
+    if !args.show_secrets {
+        hide_secret(&mut after, &before);
+        hide_secret(&mut before, &Value::Null);
+    }
+
+    let lines = unified_diff(&to_yaml(before)?, &to_yaml(after)?);
+    if lines.is_empty() {
+        print_stderr("There are no differences.");
+        return Ok(());
+    }
+
+    let header =
+        [format!("--- {resource}/{name} at {}", args.from), format!("+++ {resource}/{name} at {}", args.to)];
+    Ok(header.iter().chain(&lines).try_for_each(|line| print_line(&sanitize(line)))?)
+}
+
+/// Returns the URL of a collection of the API at `base`, or `None` if that API does not have the type.
+async fn find_collection(
+    client: &ManagerClient,
+    base: &str,
+    resource: &str,
+    namespace: &str,
+) -> Result<Option<String>> {
+    let (type_name, group) = match resource.split_once('.') {
+        Some((type_name, group)) => (type_name, Some(group)),
+        None => (resource, None),
+    };
+
+    let groups: Value = client.get(&format!("{base}/apis")).await?;
+    let mut roots: Vec<String> = group.is_none().then(|| format!("{base}/api/v1")).into_iter().collect();
+    for listed in
+        items(&groups["groups"]).iter().filter(|listed| group.is_none_or(|name| listed["name"] == name))
+    {
+        let root = |version: &Value| {
+            format!("{base}/apis/{}/{}", segment(&listed["name"]), segment(&version["version"]))
+        };
+        roots.extend(items(&listed["versions"]).iter().map(root));
+    }
+
+    for root in roots {
+        let list: Value = match client.get(&root).await {
+            // An aggregated API that is down must not hide the types after it.
+            Err(error) if group.is_none() && error.status() == Some(503) => continue,
+            result => result?,
+        };
+
+        let is_named = |candidate: &&Value| {
+            let mut names = [&candidate["name"], &candidate["singularName"]]
+                .into_iter()
+                .chain(items(&candidate["shortNames"]));
+            names.any(|name| name.as_str().is_some_and(|name| name.eq_ignore_ascii_case(type_name)))
+        };
+        if let Some(found) = items(&list["resources"]).iter().find(is_named) {
+            let scope = match found["namespaced"].as_bool() {
+                Some(true) => format!("/namespaces/{}", encode_segment(namespace)),
+                _ => String::new(),
+            };
+            return Ok(Some(format!("{root}{scope}/{}", segment(&found["name"]))));
+        }
+    }
+    Ok(None)
+}
+
+fn items(list: &Value) -> &[Value] {
+    list.as_array().map(Vec::as_slice).unwrap_or_default()
+}
+
+/// Encodes a name from discovery. Dots are kept, because the paths of discovery are compared literally.
+fn segment(text: &Value) -> String {
+    encode_segment(text.as_str().unwrap_or_default()).replace("%2E", ".")
+}
+
+/// Replaces the values of a Secret with placeholders, which mark those that differ from `previous`.
+fn hide_secret(object: &mut Value, previous: &Value) {
+    if object["kind"] != "Secret" || object["apiVersion"] != "v1" {
+        return;
+    }
+    for (key, value) in object.get_mut("data").and_then(Value::as_object_mut).into_iter().flatten() {
+        let is_changed = previous["data"].get(key).is_some_and(|old| *old != *value);
+        *value = Value::from(if is_changed { "(hidden, changed)" } else { "(hidden)" });
+    }
+    if let Some(applied) = object.pointer_mut(LAST_APPLIED) {
+        *applied = Value::from("(hidden)");
+    }
+}
+
+/// Returns the YAML of an object without the fields that differ in every comparison, or nothing for null.
+fn to_yaml(mut object: Value) -> Result<String> {
+    let Some(metadata) = object.get_mut("metadata").and_then(Value::as_object_mut) else {
+        return Ok(String::new());
+    };
+    metadata.retain(|field, _| !matches!(field.as_str(), "managedFields" | "resourceVersion" | "generation"));
+    Ok(serde_yaml::to_string(&object)?)
+}
+
+/// Returns the lines of all hunks of a unified diff.
+fn unified_diff(before: &str, after: &str) -> Vec<String> {
+    let edits = edit_script(&before.lines().collect::<Vec<_>>(), &after.lines().collect::<Vec<_>>());
+    let is_shown = |index: usize| {
+        let nearby = &edits[index.saturating_sub(CONTEXT_LINES)..edits.len().min(index + CONTEXT_LINES + 1)];
+        nearby.iter().any(|(sign, _)| *sign != ' ')
+    };
+    let marked: Vec<_> =
+        edits.iter().enumerate().map(|(index, (sign, text))| (is_shown(index), *sign, *text)).collect();
+    let mut lines = Vec::new();
+    let mut old_passed = 0;
+    let mut new_passed = 0;
+    for run in marked.chunk_by(|first, second| first.0 == second.0) {
+        let count_without = |excluded: char| run.iter().filter(|(_, sign, _)| *sign != excluded).count();
+        let old_count = count_without('+');
+        let new_count = count_without('-');
+        if run[0].0 {
+            // An empty range names the line before it.
+            let range = |passed: usize, count: usize| format!("{},{count}", passed + count.min(1));
+            lines.push(format!("@@ -{} +{} @@", range(old_passed, old_count), range(new_passed, new_count)));
+            lines.extend(run.iter().map(|(_, sign, text)| format!("{sign}{text}")));
+        }
+        (old_passed, new_passed) = (old_passed + old_count, new_passed + new_count);
+    }
+    lines
+}
+
+/// Returns all lines with their signs: `-`, `+`, or a space for those of a longest common subsequence.
+fn edit_script<'a>(before: &[&'a str], after: &[&'a str]) -> Vec<(char, &'a str)> {
+    let prefix = before.iter().zip(after).take_while(|(old, new)| old == new).count();
+    let old = &before[prefix..];
+    let new = &after[prefix..];
+    let suffix = old.iter().rev().zip(new.iter().rev()).take_while(|(old, new)| old == new).count();
+    let old = &old[..old.len() - suffix];
+    let new = &new[..new.len() - suffix];
+
+    let mut edits: Vec<_> = before[..prefix].iter().map(|line| (' ', *line)).collect();
+    let mut row = 0_usize;
+    let mut column = 0_usize;
+    let width = new.len() + 1;
+
+    if (old.len() + 1).saturating_mul(width) <= MAX_COMPARISONS {
+        // Each cell has the length of the longest common subsequence of `old[row..]` and `new[column..]`.
+        let mut lengths = vec![0_u32; (old.len() + 1) * width];
+        for (row, old_line) in old.iter().enumerate().rev() {
+            for (column, new_line) in new.iter().enumerate().rev() {
+                let cell = row * width + column;
+                lengths[cell] = if old_line == new_line {
+                    lengths[cell + width + 1] + 1
+                } else {
+                    lengths[cell + width].max(lengths[cell + 1])
+                };
+            }
+        }
+
+        while row < old.len() && column < new.len() {
+            let cell = row * width + column;
+            let edit = if old[row] == new[column] {
+                (' ', old[row])
+            } else if lengths[cell + width] >= lengths[cell + 1] {
+                ('-', old[row])
+            } else {
+                ('+', new[column])
+            };
+            row += usize::from(edit.0 != '+');
+            column += usize::from(edit.0 != '-');
+            edits.push(edit);
+        }
+    }
+
+    edits.extend(old[row..].iter().map(|line| ('-', *line)));
+    edits.extend(new[column..].iter().map(|line| ('+', *line)));
+    edits.extend(before[before.len() - suffix..].iter().map(|line| (' ', *line)));
+    edits
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_token_is_shown_with_its_description() {
+        let token = |id: &str, description: &str| -> ApiToken {
+            let created_at = "2026-12-01T00:00:00Z";
+            let fields =
+                json!({"id": id, "description": description, "role": "admin", "created_at": created_at});
+            serde_json::from_value(fields).unwrap()
+        };
+        let tokens = [token("a1", "deploy from CI"), token("b2", "")];
+        for (user, expected) in [
+            ("token:a1", "deploy from CI (token:a1)"),
+            ("token:b2", "token:b2"),
+            ("token:deleted", "token:deleted"),
+            ("a1", "a1"),
+        ] {
+            assert_eq!(describe_user(user, &tokens), expected);
+        }
+    }
+
+    #[test]
+    fn diffs_have_the_unified_format() {
+        for (before, after, expected) in [
+            ("a b", "a b", ""),
+            ("", "a", "@@ -0,0 +1,1 @@|+a"),
+            ("a", "", "@@ -1,1 +0,0 @@|-a"),
+            ("a b c", "x b y c", "@@ -1,3 +1,4 @@|-a|+x| b|+y| c"),
+            ("a 1 2 3 4 5 6 7 b", "1 2 3 4 5 6 7", "@@ -1,4 +1,3 @@|-a| 1| 2| 3|@@ -6,4 +5,3 @@| 5| 6| 7|-b"),
+        ] {
+            assert_eq!(
+                unified_diff(&before.replace(' ', "\n"), &after.replace(' ', "\n")).join("|"),
+                expected
+            );
+        }
+    }
+
+    #[test]
+    fn secrets_show_only_which_values_changed() {
+        let mut secret = json!({
+            "apiVersion": "v1", "kind": "Secret", "data": {"a": "same", "b": "new"},
+            "metadata": {"annotations": {"kubectl.kubernetes.io/last-applied-configuration": "new"}},
+        });
+        hide_secret(&mut secret, &json!({"data": {"a": "same", "b": "old"}}));
+        assert_eq!(secret["data"], json!({"a": "(hidden)", "b": "(hidden, changed)"}));
+        assert!(!secret.to_string().contains("new"), "{secret}");
+    }
+}

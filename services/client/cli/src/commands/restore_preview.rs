@@ -1,0 +1,164 @@
+//! Shows the preview of a restore, an undelete or a fork, and asks a user at a terminal before the change.
+//!
+//! A script is never asked. It gets the warnings on standard error, and new volumes only with their flag.
+
+use std::io::IsTerminal;
+
+use anyhow::Result;
+use client_rest::ClientError;
+use fleet_model::backup::{RestorePreview, RestoreWarning};
+
+use super::confirm::{confirm, counted};
+use super::login::prompt_line;
+use crate::args::{OutputFormat, PreviewArgs};
+use crate::output::{print_result, print_stderr, sanitize};
+
+/// The change that is previewed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Change {
+    Restore,
+    Undelete,
+    Fork,
+}
+
+/// The outcome of [`review`].
+pub(super) enum Decision {
+    /// It was a dry run.
+    Stop,
+    Proceed {
+        replace_lost_volumes: bool,
+    },
+}
+
+/// Shows the preview, and returns the user's decision.
+///
+/// # Errors
+/// Fails if the change would fail, or if the user declines.
+pub(super) fn review(
+    change: Change,
+    preview: Result<RestorePreview, ClientError>,
+    args: &PreviewArgs,
+    output: OutputFormat,
+) -> Result<Decision> {
+    if args.confirm.dry_run {
+        let preview = preview?;
+        print_result(output, &preview, &describe(&preview))?;
+        return Ok(Decision::Stop);
+    }
+
+    // A preview has less time than the change, so a slow one must not prevent a restore.
+    let preview = match preview {
+        Err(ClientError::Problem(problem)) if problem.status >= 500 => {
+            print_stderr(&format!("warning: failed to preview the change: {}", sanitize(&problem.detail)));
+            None
+        }
+        other => Some(other?),
+    };
+
+    let can_ask = !args.confirm.yes && std::io::stdin().is_terminal();
+    let must_confirm = can_ask && needs_confirmation(change, preview.as_ref());
+    let mut replace_lost_volumes = args.replace_lost_volumes;
+    if let Some(preview) = &preview {
+        if must_confirm {
+            print_stderr(&summary(preview));
+        }
+        preview.warnings.iter().for_each(|warning| print_stderr(&describe_warning(warning)));
+
+        if can_ask && preview.lost_volumes > 0 {
+            let claims = counted(preview.lost_volumes, "claim");
+            let question = format!("Type yes to give {claims} new, empty volumes, or press Enter not to: ");
+            replace_lost_volumes = prompt_line(&question)? == "yes";
+        } else if preview.lost_volumes > 0 && change == Change::Fork {
+            report_lost_volumes(preview.lost_volumes);
+        }
+    }
+
+    if must_confirm {
+        confirm(&args.confirm, if change == Change::Restore { "restore the cluster" } else { "undelete" })?;
+    }
+    Ok(Decision::Proceed { replace_lost_volumes })
+}
+
+/// Says how to start the workloads whose claims are left without a volume.
+pub(super) fn report_lost_volumes(count: u64) {
+    if count > 0 {
+        print_stderr(&format!(
+            "{} may have no volume. Delete and recreate a claim only if its pod does not start, because that destroys \
+             any data that it still has.",
+            counted(count, "claim")
+        ));
+    }
+}
+
+/// A fork changes nothing that exists, and runs nothing until it has nodes.
+fn needs_confirmation(change: Change, preview: Option<&RestorePreview>) -> bool {
+    change != Change::Fork
+        && preview.is_none_or(|preview| preview.deleted > 0 || !preview.warnings.is_empty())
+}
+
+fn describe(preview: &RestorePreview) -> String {
+    let warnings = preview.warnings.iter().map(describe_warning);
+    let hint = (preview.lost_volumes > 0)
+        .then(|| "To agree to new volumes, pass --replace-lost-volumes.".to_owned());
+    std::iter::once(summary(preview)).chain(warnings).chain(hint).collect::<Vec<_>>().join("\n")
+}
+
+fn summary(preview: &RestorePreview) -> String {
+    let written = counted(preview.written, "object");
+    let mut text = format!("This writes {written} from {}, and deletes {}.", preview.point, preview.deleted);
+    if preview.rbac_withheld > 0 {
+        let withheld = preview.rbac_withheld;
+        text += &format!(" Roles and bindings that are not restored without --with-rbac: {withheld}.");
+    }
+    text
+}
+
+fn describe_warning(warning: &RestoreWarning) -> String {
+    let mut lines = vec![sanitize(&format!("warning ({}): {}", warning.category, warning.message))];
+    lines.extend(warning.objects.iter().map(|object| format!("  {}", sanitize(object))));
+
+    let unnamed = warning.count.saturating_sub(warning.objects.len() as u64);
+    if unnamed > 0 {
+        lines.push(format!("  and {unnamed} more"));
+    }
+    lines.join("\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn preview(deleted: u64, warnings: Value) -> RestorePreview {
+        let point = json!({"revision": 7, "time": "2026-01-02T15:04:05Z"});
+        let preview = json!({
+            "point": point, "written": 1, "deleted": deleted, "rbac_withheld": 0, "lost_volumes": 0, "warnings": warnings,
+        });
+        serde_json::from_value(preview).unwrap()
+    }
+
+    fn warnings() -> Value {
+        json!([{"category": "data", "reason": "X", "message": "It is gone.", "count": 3, "objects": ["pods a/\u{1b}[2J"]}])
+    }
+
+    #[test]
+    fn only_a_change_that_deletes_or_warns_needs_confirmation() {
+        for (change, preview, expected) in [
+            (Change::Undelete, Some(preview(0, json!([]))), false),
+            (Change::Undelete, Some(preview(0, warnings())), true),
+            (Change::Restore, Some(preview(1, json!([]))), true),
+            (Change::Restore, None, true),
+            (Change::Fork, Some(preview(0, warnings())), false),
+        ] {
+            assert_eq!(needs_confirmation(change, preview.as_ref()), expected, "{change:?} {preview:?}");
+        }
+    }
+
+    #[test]
+    fn a_preview_has_numbers_and_no_control_characters() {
+        let expected = "This writes 1 object from revision 7 (2026-01-02T15:04:05Z), and deletes 2.\n\
+             warning (data): It is gone.\n  pods a/?[2J\n  and 2 more";
+        assert_eq!(describe(&preview(2, warnings())), expected);
+    }
+}

@@ -1,0 +1,77 @@
+//! `roadstead fleet brake`, `safeguard` and `confirm-clock`.
+
+use anyhow::Result;
+use client_rest::ManagerClient;
+use fleet_model::clock::ConfirmClock;
+use fleet_model::safeguards::{
+    ApplyBrake, Brake, EnforcedSafeguards, Safeguard, SafeguardMode, SafeguardStatus,
+};
+use jiff::Timestamp;
+use serde_json::json;
+
+use crate::args::OutputFormat;
+use crate::args::safeguards::{BrakeCommand, DataSafetyCommand, ModeChoice, SafeguardCommand};
+use crate::output::{TableColumns, print_line, print_list, sanitize};
+
+const BRAKE: &str = "/api/v1/fleet/brake";
+
+const COLUMNS: TableColumns<SafeguardStatus> = TableColumns {
+    names: &["NAME", "MODE", "ALERT"],
+    optional: &[],
+    row: |SafeguardStatus { name, mode }| {
+        vec![name.to_string(), describe_mode(*mode).to_owned(), format!("Roadstead{}", name.alert())]
+    },
+};
+
+pub(super) async fn run(client: &ManagerClient, command: DataSafetyCommand) -> Result<()> {
+    let message = match command {
+        DataSafetyCommand::Brake(BrakeCommand::Apply { reason }) => {
+            let brake: Brake = client.post(BRAKE, Some(&ApplyBrake { reason })).await?;
+            format!("{brake}; cells follow within ten seconds")
+        }
+        DataSafetyCommand::Brake(BrakeCommand::Release) => {
+            client.delete(BRAKE).await?;
+            "the brake is released".to_owned()
+        }
+        DataSafetyCommand::ConfirmClock => {
+            let request = ConfirmClock { now: Timestamp::now() };
+            let confirmed: ConfirmClock = client.post("/api/v1/fleet/confirm-clock", Some(&request)).await?;
+            format!("the fleet's time is {:.0}", confirmed.now)
+        }
+        DataSafetyCommand::Safeguard(SafeguardCommand::List(args)) => return list(client, args.output).await,
+        DataSafetyCommand::Safeguard(SafeguardCommand::Set { name, mode }) => {
+            let patch = json!({name.replace('-', "_"): mode == ModeChoice::Enforced});
+            let _: EnforcedSafeguards = client.patch("/api/v1/fleet/safeguards", &patch).await?;
+            return list(client, OutputFormat::Table).await;
+        }
+    };
+    Ok(print_line(&sanitize(&message))?)
+}
+
+async fn list(client: &ManagerClient, output: OutputFormat) -> Result<()> {
+    print_list(output, &client.fleet_status().await?.safeguards, &COLUMNS)
+}
+
+fn describe_mode(mode: SafeguardMode) -> &'static str {
+    match mode {
+        SafeguardMode::AwaitingFinalize => "off until `roadstead fleet finalize`",
+        SafeguardMode::ReportOnly => "report-only",
+        SafeguardMode::Enforced => "enforced",
+    }
+}
+
+/// Returns one line that counts the enforced safeguards and names the others.
+pub(super) fn summarize(safeguards: &[SafeguardStatus]) -> String {
+    let names = |mode: SafeguardMode| -> Vec<&str> {
+        safeguards.iter().filter(|status| status.mode == mode).map(|status| status.name.as_str()).collect()
+    };
+
+    let mut parts =
+        vec![format!("{} of {} enforced", names(SafeguardMode::Enforced).len(), Safeguard::ALL.len())];
+    for mode in [SafeguardMode::ReportOnly, SafeguardMode::AwaitingFinalize] {
+        if !names(mode).is_empty() {
+            parts.push(format!("{}: {}", describe_mode(mode), names(mode).join(", ")));
+        }
+    }
+    parts.join("; ")
+}

@@ -1,0 +1,155 @@
+//! Exit codes of the client commands. They are also listed in `roadstead --help`.
+//!
+//! 0 success · 1 failure · 2 invalid usage · 3 not found · 4 forbidden or not signed in · 5 conflict · 6
+//! unavailable or timed out · 7 in force, but not confirmed by all replicas · 78 not or no longer a member of the
+//! fleet · 141 standard output was closed.
+
+use std::process::ExitCode;
+
+use client_rest::ClientError;
+
+use crate::output::{OutputError, print_stderr};
+
+pub const FAILED: u8 = 1;
+pub const USAGE: u8 = 2;
+pub const NOT_FOUND: u8 = 3;
+pub const NOT_ALLOWED: u8 = 4;
+pub const CONFLICT: u8 = 5;
+pub const UNAVAILABLE: u8 = 6;
+/// A change of access is in force, but some replicas have not confirmed it. Unlike after 6, a retry is not needed.
+pub const UNCONFIRMED: u8 = 7;
+/// A service cannot run until the operator acts, so neither systemd nor `up` restarts it.
+pub const NOT_A_MEMBER: u8 = 78;
+/// The code that a shell reports for a program ended by SIGPIPE.
+pub const BROKEN_PIPE: u8 = 128 + 13;
+
+/// Shown below `--help`.
+pub const HELP: &str = "Exit codes: 0 success, 1 failure, 2 invalid usage, 3 not found, 4 forbidden or not signed in, 5 \
+ conflict, 6 unavailable or timed out, 7 in force but not confirmed by all replicas, 78 not or no longer a member of the fleet";
+
+/// An error that the CLI detects itself, without a response from the manager.
+#[derive(Debug, thiserror::Error)]
+pub enum CliError {
+    #[error("{0}")]
+    Usage(String),
+    #[error("{0}")]
+    NotFound(String),
+    #[error("{0}")]
+    NotSignedIn(String),
+    /// The process has not joined, has expired, was removed, or does not support the fleet's data format.
+    #[error("{0}")]
+    NotAMember(String),
+}
+
+/// Prints the error of a command, if there is one, and returns the exit code that `to_code` gives it.
+pub fn report(outcome: anyhow::Result<()>, to_code: fn(&anyhow::Error) -> u8) -> ExitCode {
+    let Err(error) = outcome else { return ExitCode::SUCCESS };
+    if !is_broken_pipe(&error) {
+        // Print the whole error chain on one line.
+        let advice = advice(&error).map(|text| format!("; {text}")).unwrap_or_default();
+        print_stderr(&format!("roadstead: {error:#}{advice}"));
+    }
+    ExitCode::from(to_code(&error))
+}
+
+pub fn code(error: &anyhow::Error) -> u8 {
+    match error.chain().find_map(|cause| cause.downcast_ref::<CliError>()) {
+        Some(CliError::Usage(_)) => return USAGE,
+        Some(CliError::NotFound(_)) => return NOT_FOUND,
+        Some(CliError::NotSignedIn(_)) => return NOT_ALLOWED,
+        Some(CliError::NotAMember(_)) => return NOT_A_MEMBER,
+        None => {}
+    }
+    if is_broken_pipe(error) {
+        return BROKEN_PIPE;
+    }
+    error.chain().find_map(|cause| cause.downcast_ref::<ClientError>()).map_or(FAILED, client_error_code)
+}
+
+/// Returns true if standard output was closed. No error message is printed in that case.
+fn is_broken_pipe(error: &anyhow::Error) -> bool {
+    matches!(error.downcast_ref::<OutputError>(), Some(OutputError::Closed))
+}
+
+/// Returns a hint to append to errors for which the manager's message has none.
+fn advice(error: &anyhow::Error) -> Option<&'static str> {
+    // An error with added context already includes its own hint.
+    let error = error.chain().next()?.downcast_ref::<ClientError>()?;
+    if matches!(error, ClientError::Untrusted { ca: Some(ca), .. } if ca == crate::commands::STORED_SESSION) {
+        return Some("if the fleet CA was rotated, run `roadstead login URL --ca-file FILE` with the new CA");
+    }
+    if matches!(error, ClientError::StillRunning { .. }) {
+        return Some("it continues, and `roadstead operation list` shows it");
+    }
+    match error.status() {
+        Some(401) if crate::commands::accounts::needs_second_factor(error) => {
+            Some("pass it with --totp-code")
+        }
+        Some(401) => Some("the credentials are invalid or expired; sign in with `roadstead login URL`"),
+        _ => None,
+    }
+}
+
+fn client_error_code(error: &ClientError) -> u8 {
+    match error {
+        ClientError::Problem(problem) => match problem.status {
+            400 | 413 | 415 | 422 => USAGE,
+            401 | 403 => NOT_ALLOWED,
+            404 => NOT_FOUND,
+            409 | 412 => CONFLICT,
+            429 | 500.. => UNAVAILABLE,
+            _ => FAILED,
+        },
+        ClientError::Unreachable { .. }
+        | ClientError::InProgress { .. }
+        | ClientError::StillRunning { .. } => UNAVAILABLE,
+        ClientError::Unconfirmed(_) => UNCONFIRMED,
+        ClientError::InvalidIdempotencyKey { .. } => USAGE,
+        ClientError::InvalidResponse { .. }
+        | ClientError::Ca(_)
+        | ClientError::NoCertificate
+        | ClientError::SystemRoots(_)
+        | ClientError::Untrusted { .. }
+        | ClientError::OperationFailed(_) => FAILED,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use fleet_model::Problem;
+
+    #[test]
+    fn maps_errors_to_exit_codes() {
+        for (status, expected) in [
+            (400, USAGE),
+            (401, NOT_ALLOWED),
+            (403, NOT_ALLOWED),
+            (404, NOT_FOUND),
+            (409, CONFLICT),
+            (422, USAGE),
+            (429, UNAVAILABLE),
+            (503, UNAVAILABLE),
+            (418, FAILED),
+        ] {
+            let problem = Problem {
+                kind: "about:blank".to_owned(),
+                title: "x".to_owned(),
+                status,
+                detail: "y".to_owned(),
+                errors: Vec::new(),
+            };
+            let error =
+                anyhow::Error::from(ClientError::Problem(problem)).context("while calling the manager");
+            assert_eq!(code(&error), expected, "{status}");
+        }
+
+        let unconfirmed = fleet_model::confirmation::UnconfirmedChange::new("revocation", Vec::new());
+        assert_eq!(code(&ClientError::Unconfirmed(unconfirmed).into()), 7);
+        assert_eq!(code(&anyhow::anyhow!("no file")), FAILED);
+        assert_eq!(code(&OutputError::Closed.into()), 141);
+        assert_eq!(code(&OutputError::Io(std::io::Error::other("full")).into()), FAILED);
+        assert_eq!(code(&CliError::NotSignedIn("no address".to_owned()).into()), NOT_ALLOWED);
+        assert_eq!(code(&CliError::Usage("nothing to change".to_owned()).into()), USAGE);
+    }
+}

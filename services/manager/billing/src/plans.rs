@@ -1,0 +1,148 @@
+//! Lists, creates, changes and deletes plans, including the built-in ones.
+//!
+//! The plan `unlimited` is never stored. The stored plan `sign-up` has only the operator's changes, and may be missing.
+//!
+//! Not here: the built-in limits (`fleet_model::plan`), and the plan of an organization (`subscriptions`).
+
+use base_ids::{OrgId, Slug};
+use fleet_model::merge_patch;
+use fleet_model::plan::{
+    BillingPlan, PlanLimits, SIGN_UP_PLAN, Subscription, UNLIMITED_PLAN, UpdateBillingPlan,
+};
+use futures::future::BoxFuture;
+use manager_core::documents;
+use manager_core::problem::{ApiError, FieldErrors};
+use manager_db::{DbError, DocumentOwner};
+use serde_json::Value;
+
+use crate::BillingState;
+
+/// Returns up to `limit` plans by name, starting after `after`.
+pub fn list<'a>(
+    state: &'a BillingState,
+    after: &'a str,
+    limit: i64,
+) -> BoxFuture<'a, Result<Vec<BillingPlan>, ApiError>> {
+    Box::pin(async move {
+        let mut plans: Vec<BillingPlan> = documents::list(state, DocumentOwner::Fleet, after, limit).await?;
+        for name in [SIGN_UP_PLAN, UNLIMITED_PLAN] {
+            if name > after {
+                plans.retain(|plan| plan.name.as_str() != name);
+                plans.extend(state.db.plan(name).await?);
+            }
+        }
+
+        plans.sort_by(|left, right| left.name.cmp(&right.name));
+        plans.truncate(usize::try_from(limit).unwrap_or_default());
+        Ok(plans)
+    })
+}
+
+/// Returns a plan with the limits that apply, or `NotFound`.
+pub fn get<'a>(state: &'a BillingState, name: &'a Slug) -> BoxFuture<'a, Result<BillingPlan, ApiError>> {
+    Box::pin(async move { state.db.plan(name.as_str()).await?.ok_or(ApiError::NotFound("plan")) })
+}
+
+/// Stores a new plan, or the first changes to `sign-up`.
+///
+/// # Errors
+/// `Conflict` if the name is taken or the shard does not exist, and `Fields` for a limit that is out of range.
+pub fn create(
+    state: &BillingState,
+    plan: BillingPlan,
+    is_retry: bool,
+) -> BoxFuture<'_, Result<BillingPlan, ApiError>> {
+    Box::pin(async move {
+        let name = plan.name.clone();
+        check_plan(state, &plan)?;
+        check_changeable(&name)?;
+        documents::create(state, DocumentOwner::Fleet, name.as_str(), plan, is_retry).await?;
+        publish(state, &name).await?;
+        get(state, &name).await
+    })
+}
+
+/// Applies a JSON merge patch to a plan.
+///
+/// # Errors
+/// `NotFound`, `Conflict` for the plan `unlimited`, and `Fields` for an invalid patch.
+pub fn update<'a>(
+    state: &'a BillingState,
+    name: &'a Slug,
+    patch: &'a Value,
+) -> BoxFuture<'a, Result<BillingPlan, ApiError>> {
+    Box::pin(async move {
+        check_changeable(name)?;
+        if name.as_str() == SIGN_UP_PLAN {
+            let unchanged = BillingPlan { name: name.clone(), limits: PlanLimits::default(), shard: None };
+            documents::create(state, DocumentOwner::Fleet, SIGN_UP_PLAN, unchanged, true).await?;
+        }
+
+        let apply = |plan: &mut BillingPlan| -> Result<(), ApiError> {
+            let current = UpdateBillingPlan { limits: Some(plan.limits), shard: plan.shard.clone() };
+            let patched = merge_patch::patched(&current, patch)?;
+            plan.limits = patched.limits.unwrap_or_default();
+            plan.shard = patched.shard;
+            check_plan(state, plan)
+        };
+        documents::update(state, DocumentOwner::Fleet, name.as_str(), apply).await?;
+        publish(state, name).await?;
+        get(state, name).await
+    })
+}
+
+/// Deletes a plan. For `sign-up`, it deletes the operator's changes.
+///
+/// # Errors
+/// `NotFound`, or `Conflict` if an organization has the plan or it cannot be changed.
+pub fn delete<'a>(state: &'a BillingState, name: &'a Slug) -> BoxFuture<'a, Result<(), ApiError>> {
+    Box::pin(async move {
+        check_changeable(name)?;
+        // This also holds for `sign-up`, whose built-in limit on backups could delete restore points.
+        let subscribers = subscribers(state, name).await?.len();
+        if subscribers > 0 {
+            return Err(ApiError::Conflict(format!(
+                "the plan {name} is in use (organizations: {subscribers}); give them another plan first"
+            )));
+        }
+        documents::delete::<BillingPlan>(state, DocumentOwner::Fleet, name.as_str()).await
+    })
+}
+
+fn check_plan(state: &BillingState, plan: &BillingPlan) -> Result<(), ApiError> {
+    let mut errors = FieldErrors::default();
+    errors.add_nested("", plan.limits.validate());
+    errors.into_result()?;
+    plan.shard.as_ref().map_or(Ok(()), |shard| state.config.check_shard(shard))
+}
+
+fn check_changeable(name: &Slug) -> Result<(), ApiError> {
+    if name.as_str() == UNLIMITED_PLAN {
+        return Err(ApiError::Conflict(format!("the plan {name} is built in, and cannot be changed")));
+    }
+    Ok(())
+}
+
+/// Returns the organizations whose stored subscription names the plan.
+async fn subscribers(state: &BillingState, name: &Slug) -> Result<Vec<OrgId>, DbError> {
+    let subscriptions = state.db.documents_of_all_owners::<Subscription>().await?.into_iter();
+    let subscribed = subscriptions.filter_map(|row| match row.owner {
+        DocumentOwner::Organization(id) if row.value.plan == *name => Some(id),
+        _ => None,
+    });
+    Ok(subscribed.collect())
+}
+
+/// Applies a changed plan to the organizations that have it.
+async fn publish(state: &BillingState, name: &Slug) -> Result<(), DbError> {
+    state.request_rates.reload();
+    for organization in subscribers(state, name).await? {
+        match state.db.bump_generations(organization).await {
+            // The organization may have just been deleted.
+            Ok(()) | Err(DbError::Constraint) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    state.changes.notify();
+    Ok(())
+}

@@ -1,0 +1,84 @@
+//! Changes subscriptions, and admits requests according to them.
+
+use base_ids::OrgId;
+use fleet_model::plan::Subscription;
+use manager_core::problem::{ApiError, MAX_PATCH_ATTEMPTS, concurrent_modification};
+use manager_db::DbError;
+
+use crate::BillingState;
+
+/// The classes of requests that a subscription treats differently.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RequestKind {
+    /// A suspended organization can still read, stop its costs and revoke access.
+    ReadOrRemoval,
+    /// A POST that adds no resource, such as the one for a cluster token with each run of kubectl.
+    Transient,
+    Change,
+}
+
+/// Stores the result of `change`, and returns it. The work queue then sends it to the organization's clusters.
+///
+/// # Errors
+/// `Conflict` if the plan does not exist, or the error of `change`.
+pub async fn update_subscription(
+    state: &BillingState,
+    organization: OrgId,
+    change: impl Fn(&Subscription) -> Result<Subscription, ApiError>,
+) -> Result<Subscription, ApiError> {
+    for _ in 0..MAX_PATCH_ATTEMPTS {
+        let before = state.db.subscription(organization).await?;
+        let after = change(&before)?;
+        if after == before {
+            return Ok(after);
+        }
+        if after.plan != before.plan && state.db.plan(after.plan.as_str()).await?.is_none() {
+            return Err(ApiError::Conflict(format!("the fleet has no plan named {}", after.plan)));
+        }
+        match state.db.replace_subscription(organization, &before, &after).await {
+            Ok(true) => {
+                state.request_rates.reload();
+                state.parties.forget(organization);
+                state.changes.notify();
+                return Ok(after);
+            }
+            Ok(false) => {}
+            Err(DbError::Constraint) => return Err(ApiError::NotFound("organization")),
+            Err(error) => return Err(error.into()),
+        }
+    }
+    Err(concurrent_modification())
+}
+
+/// Decides whether a member's request about an organization may run.
+///
+/// # Errors
+/// `RateQuotaExceeded`, or `Forbidden` during a suspension.
+pub async fn admit_request(
+    state: &BillingState,
+    organization: OrgId,
+    kind: RequestKind,
+) -> Result<(), ApiError> {
+    let rates = &state.request_rates;
+    let now = state.clock.monotonic();
+    if rates.needs_limit(organization, now) {
+        let limits = state.db.plan_limits(&state.db.subscription(organization).await?).await?;
+        rates.set_limits(organization, &limits, now);
+    }
+    rates.take(organization, kind == RequestKind::Change, now)?;
+    if kind != RequestKind::ReadOrRemoval && state.db.subscription(organization).await?.suspended {
+        return admit_while_suspended(kind);
+    }
+    Ok(())
+}
+
+/// Decides whether a member's request about a suspended organization may run.
+pub fn admit_while_suspended(kind: RequestKind) -> Result<(), ApiError> {
+    if kind != RequestKind::ReadOrRemoval {
+        return Err(ApiError::Forbidden(
+            "the organization is suspended, so it can only read and delete; `roadstead billing subscription` shows \
+             the reason",
+        ));
+    }
+    Ok(())
+}

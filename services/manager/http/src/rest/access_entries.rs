@@ -1,0 +1,171 @@
+//! Handlers for a cluster's access entries.
+
+use std::sync::Arc;
+
+use axum::Json;
+use axum::extract::{Path, State};
+use axum::http::StatusCode;
+use base_ids::ClusterId;
+use fleet_model::access::{AccessEntry, AccessPolicy, UpdateAccessEntry};
+use fleet_model::{Cluster, ClusterState, Page, Role};
+use manager_core::CoreState;
+use manager_core::problem::{ApiError, FieldErrors};
+use manager_identity::auth::Caller;
+use manager_identity::cluster_access::entries;
+use manager_lifecycle::{LifecycleState, settings};
+
+use super::ApiResult;
+use super::access::ClusterContext;
+use super::body::JsonBody;
+use super::extract::{NewId, PageQuery, page};
+
+pub(super) const NOT_FOUND: ApiError = ApiError::NotFound("access entry");
+
+#[utoipa::path(get, path = "/api/v1/organizations/{organization}/clusters/{cluster}/access-entries", operation_id = "list_access_entries",
+    params(("organization" = String, Path), ("cluster" = String, Path), PageQuery),
+    responses((status = 200, body = Page<AccessEntry>)))]
+pub(super) async fn list(
+    state: State<Arc<CoreState>>,
+    ctx: ClusterContext,
+    query: PageQuery,
+) -> ApiResult<Json<Page<AccessEntry>>> {
+    let limit = query.limit()?;
+    let mut items = entries(&state, ctx.cluster.id).await?.0;
+    items.retain(|entry| entry.name.as_str() > query.after());
+    Ok(page(items, limit, |entry| entry.name.to_string()))
+}
+
+#[utoipa::path(post, path = "/api/v1/organizations/{organization}/clusters/{cluster}/access-entries", operation_id = "create_access_entry",
+    params(("organization" = String, Path), ("cluster" = String, Path)), request_body = AccessEntry,
+    responses((status = 201, description = "All replicas enforce the entry, also for existing kubeconfigs.", body = AccessEntry)))]
+pub(super) async fn create(
+    state: State<Arc<LifecycleState>>,
+    ctx: ClusterContext,
+    new_id: NewId,
+    JsonBody(entry): JsonBody<AccessEntry>,
+) -> ApiResult<(StatusCode, Json<AccessEntry>)> {
+    validate(&entry)?;
+    change_entries(&state, ctx.cluster.id, |entries| {
+        match entries.iter().position(|existing| existing.name == entry.name) {
+            None => entries.push(entry.clone()),
+            Some(index) if new_id.is_retry && entries[index] == entry => {}
+            Some(_) => {
+                return Err(ApiError::Conflict(format!("the access entry {} already exists", entry.name)));
+            }
+        }
+        Ok(())
+    })
+    .await?;
+    Ok((StatusCode::CREATED, Json(entry)))
+}
+
+#[utoipa::path(get, path = "/api/v1/organizations/{organization}/clusters/{cluster}/access-entries/{name}", operation_id = "get_access_entry",
+    params(("organization" = String, Path), ("cluster" = String, Path), ("name" = String, Path)),
+    responses((status = 200, body = AccessEntry)))]
+pub(super) async fn get(
+    state: State<Arc<CoreState>>,
+    ctx: ClusterContext,
+    Path((_organization, _cluster, name)): Path<(String, String, String)>,
+) -> ApiResult<Json<AccessEntry>> {
+    let all = entries(&state, ctx.cluster.id).await?.0;
+    all.into_iter().find(|entry| entry.name.as_str() == name).map(Json).ok_or(NOT_FOUND)
+}
+
+#[utoipa::path(patch, path = "/api/v1/organizations/{organization}/clusters/{cluster}/access-entries/{name}", operation_id = "update_access_entry",
+    params(("organization" = String, Path), ("cluster" = String, Path), ("name" = String, Path)),
+    request_body(content = UpdateAccessEntry, content_type = "application/merge-patch+json"),
+    responses((status = 200, description = "All replicas enforce the entry, also for existing kubeconfigs.", body = AccessEntry)))]
+pub(super) async fn update(
+    state: State<Arc<LifecycleState>>,
+    ctx: ClusterContext,
+    Path((_organization, _cluster, name)): Path<(String, String, String)>,
+    JsonBody(patch): JsonBody<UpdateAccessEntry>,
+) -> ApiResult<Json<AccessEntry>> {
+    let entry = change_entries(&state, ctx.cluster.id, |entries| {
+        let entry = entries.iter_mut().find(|entry| entry.name.as_str() == name).ok_or(NOT_FOUND)?;
+        if let Some(principal) = &patch.principal {
+            entry.principal.clone_from(principal);
+        }
+        if let Some(namespaces) = &patch.namespaces {
+            entry.namespaces.clone_from(namespaces);
+        }
+        entry.policy = patch.policy.unwrap_or(entry.policy);
+        validate(entry)?;
+        Ok(entry.clone())
+    })
+    .await?;
+    Ok(Json(entry))
+}
+
+#[utoipa::path(delete, path = "/api/v1/organizations/{organization}/clusters/{cluster}/access-entries/{name}", operation_id = "delete_access_entry",
+    params(("organization" = String, Path), ("cluster" = String, Path), ("name" = String, Path)),
+    responses((status = 204, description = "No replica accepts the entry any more, and the streams that it allowed have ended.")))]
+pub(super) async fn delete(
+    state: State<Arc<LifecycleState>>,
+    ctx: ClusterContext,
+    Path((_organization, _cluster, name)): Path<(String, String, String)>,
+) -> ApiResult<StatusCode> {
+    change_entries(&state, ctx.cluster.id, |entries| {
+        let index = entries.iter().position(|entry| entry.name.as_str() == name).ok_or(NOT_FOUND)?;
+        Ok(entries.remove(index))
+    })
+    .await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+pub(super) fn validate(entry: &AccessEntry) -> ApiResult<()> {
+    let mut errors = FieldErrors::default();
+    errors.add_nested("", entry.validate());
+    errors.into_result()
+}
+
+/// The entries are part of every assignment and descriptor. This allows about 600 ordinary ones.
+const MAX_ENTRIES_BYTES: usize = 64 * 1024;
+
+/// Applies `change` to the latest entries, and returns its result.
+///
+/// # Errors
+/// `Conflict` if the entries would be too large, or the error of `change`. Nothing is stored then.
+pub(crate) async fn change_entries<T>(
+    state: &Arc<LifecycleState>,
+    cluster: ClusterId,
+    mut change: impl FnMut(&mut Vec<AccessEntry>) -> Result<T, ApiError>,
+) -> Result<T, ApiError> {
+    settings::update_directives(state, cluster, |directives| {
+        let entries = &mut directives.access_entries.0;
+        let result = change(entries)?;
+        entries.sort_by(|left, right| left.name.cmp(&right.name));
+        if serde_json::to_vec(&*entries).is_ok_and(|json| json.len() > MAX_ENTRIES_BYTES) {
+            let reason = "a cluster's access entries must not exceed 64 KiB; delete unused ones first";
+            return Err(ApiError::Conflict(reason.to_owned()));
+        }
+        Ok(result)
+    })
+    .await
+}
+
+/// Makes a developer the admin of the cluster that they have just created or forked. Admins need no entry.
+pub(crate) async fn add_creator(
+    state: &Arc<LifecycleState>,
+    caller: &Caller,
+    role: Role,
+    cluster: &Cluster,
+) -> Result<(), ApiError> {
+    let is_needed =
+        role == Role::Developer && matches!(cluster.state, ClusterState::Creating | ClusterState::Ready);
+    let creator = AccessEntry::cluster_wide("creator", &caller.name(), AccessPolicy::Admin);
+    let Some(creator) = creator.filter(|_| is_needed) else { return Ok(()) };
+    settings::update_directives(state, cluster.id, |directives| {
+        let entries = &mut directives.access_entries.0;
+        if let Err(index) = entries.binary_search_by(|entry| entry.name.cmp(&creator.name)) {
+            entries.insert(index, creator.clone());
+        }
+        Ok(())
+    })
+    .await?;
+    // The request has already waited in vain for the cells of a cluster that is not ready.
+    if cluster.state == ClusterState::Ready {
+        settings::send_to_cells(state, cluster.id).await?;
+    }
+    Ok(())
+}

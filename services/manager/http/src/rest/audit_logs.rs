@@ -1,0 +1,173 @@
+//! Handlers that read audit logs and control plane logs, and that configure a cluster's audit sink.
+//!
+//! Not here: writing the management audit log (`audit`).
+
+use std::sync::Arc;
+
+use axum::Json;
+use axum::extract::{Query, State};
+use axum::http::Uri;
+use base_ids::OrgId;
+use fleet_model::audit::{
+    AuditPosition, AuditSink, AuditSinkStatus, ClusterAuditFilter, ClusterAuditPage, ControlPlaneLogEntry,
+    ControlPlaneLogFilter, ManagementAuditEvent, ManagementAuditFilter, SearchAudit,
+};
+use fleet_model::{Page, Problem};
+use manager_core::CoreState;
+use manager_core::problem::ApiError;
+use manager_events::audit_sinks;
+use manager_identity::cluster_access;
+use manager_lifecycle::{LifecycleState, cell_calls};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use serde_json::value::RawValue;
+
+use super::ApiResult;
+use super::access::{ClusterContext, OrganizationContext};
+use super::body::JsonBody;
+use super::extract::{PageQuery, page};
+use crate::HttpState;
+
+/// A [`ClusterAuditPage`] whose events stay text. Parsed, a tenant's events could take a hundred times their size.
+#[derive(Serialize)]
+pub(super) struct UnparsedAuditPage {
+    items: Vec<Box<RawValue>>,
+    gaps: Vec<String>,
+    #[serde(rename = "continue", skip_serializing_if = "Option::is_none")]
+    next: Option<String>,
+}
+
+fn parse_filter<T: DeserializeOwned>(uri: &Uri) -> ApiResult<T> {
+    Query::<T>::try_from_uri(uri).map(|query| query.0).map_err(|error| ApiError::Invalid(error.body_text()))
+}
+
+#[utoipa::path(get, path = "/api/v1/organizations/{organization}/audit-events", operation_id = "list_audit_events",
+    params(("organization" = String, Path), ManagementAuditFilter, PageQuery),
+    responses((status = 200, description = "The organization's changes, issued credentials and refused requests, newest first.", body = Page<ManagementAuditEvent>)))]
+pub(super) async fn of_organization(
+    state: State<Arc<HttpState>>,
+    ctx: OrganizationContext,
+    query: PageQuery,
+    uri: Uri,
+) -> ApiResult<Json<Page<ManagementAuditEvent>>> {
+    list(&state, Some(ctx.organization.id), &query, &uri).await
+}
+
+#[utoipa::path(get, path = "/api/v1/fleet/audit-events", operation_id = "list_fleet_audit_events",
+    params(ManagementAuditFilter, PageQuery),
+    responses((status = 200, description = "The events of the fleet and of all organizations, newest first.", body = Page<ManagementAuditEvent>)))]
+pub(super) async fn of_fleet(
+    state: State<Arc<HttpState>>,
+    query: PageQuery,
+    uri: Uri,
+) -> ApiResult<Json<Page<ManagementAuditEvent>>> {
+    list(&state, None, &query, &uri).await
+}
+
+async fn list(
+    state: &HttpState,
+    organization: Option<OrgId>,
+    query: &PageQuery,
+    uri: &Uri,
+) -> ApiResult<Json<Page<ManagementAuditEvent>>> {
+    let filter = parse_filter::<ManagementAuditFilter>(uri)?;
+    let limit = query.limit()?;
+    let _permit = state.limits.audit_reads.acquire(manager_shares::Party::current()).await;
+    // The log stays readable while the database takes no writes. The background writer reports the failure.
+    let _ = manager_core::refusals::flush(state, organization).await;
+    let events = state.db.audit_events(organization, &filter, query.after(), limit + 1).await?;
+    Ok(page(events, limit, |event| event.id.clone()))
+}
+
+#[utoipa::path(get, path = "/api/v1/organizations/{organization}/clusters/{cluster}/audit-events", operation_id = "list_cluster_audit_events",
+    description = "Searches the last 30 days of the cluster's Kubernetes audit log. It does not wake the cluster.",
+    params(("organization" = String, Path), ("cluster" = String, Path), ClusterAuditFilter, PageQuery),
+    responses((status = 200, description = "The matching events, newest first.", body = ClusterAuditPage)))]
+pub(super) async fn of_cluster(
+    state: State<Arc<LifecycleState>>,
+    ctx: ClusterContext,
+    query: PageQuery,
+    uri: Uri,
+) -> ApiResult<Json<UnparsedAuditPage>> {
+    let before = Some(query.after()).filter(|text| !text.is_empty()).map(AuditPosition::from_text);
+    let limit = usize::try_from(query.limit()?).unwrap_or(1);
+    let search = SearchAudit { filter: parse_filter(&uri)?, before, limit };
+    if before.is_none() {
+        audit_sinks::flush(&state, &ctx.cluster).await?;
+    }
+    let found = cell_calls::query(&state, &ctx.cluster, &search).await?;
+    let items = found.lines.iter().filter_map(|line| base_json::from_str_checking_keys(line).ok()).collect();
+    Ok(Json(UnparsedAuditPage { items, gaps: found.gaps, next: found.next.map(|next| next.to_string()) }))
+}
+
+#[utoipa::path(get, path = "/api/v1/organizations/{organization}/clusters/{cluster}/audit-sink", operation_id = "get_audit_sink",
+    params(("organization" = String, Path), ("cluster" = String, Path)),
+    responses((status = 200, description = "The sink, without its secret.", body = AuditSink)))]
+pub(super) async fn get_sink(
+    state: State<Arc<LifecycleState>>,
+    ctx: ClusterContext,
+) -> ApiResult<Json<Value>> {
+    audit_sinks::get(&state, ctx.cluster.id).await.map(without_secret)
+}
+
+#[utoipa::path(patch, path = "/api/v1/organizations/{organization}/clusters/{cluster}/audit-sink", operation_id = "update_audit_sink",
+    description = "Applies a JSON merge patch (RFC 7396). Setting `url` to null stops the delivery.",
+    params(("organization" = String, Path), ("cluster" = String, Path)),
+    request_body(content = AuditSink, content_type = "application/merge-patch+json"),
+    responses((status = 200, description = "The sink, without its secret.", body = AuditSink),
+        (status = 422, description = "A bucket has no credentials, or its URL has unsupported characters.", body = Problem)))]
+pub(super) async fn update_sink(
+    state: State<Arc<LifecycleState>>,
+    ctx: ClusterContext,
+    JsonBody(patch): JsonBody<Value>,
+) -> ApiResult<Json<Value>> {
+    // A sink receives the cluster's data, so an operator needs a grant.
+    let grant =
+        cluster_access::find_grant(&state, &ctx.caller, &ctx.organization, Some(ctx.cluster.id)).await?;
+    let grant_id = grant.map(|grant| grant.id);
+    audit_sinks::patch(&state, ctx.organization.id, ctx.cluster.id, grant_id, &patch)
+        .await
+        .map(without_secret)
+}
+
+/// Leaves out the field `secret`, because a null would tell clients that there is none.
+fn without_secret(sink: AuditSink) -> Json<Value> {
+    let mut json = serde_json::to_value(sink).unwrap_or_default();
+    if let Some(members) = json.as_object_mut() {
+        members.remove("secret");
+    }
+    Json(json)
+}
+
+#[utoipa::path(get, path = "/api/v1/organizations/{organization}/clusters/{cluster}/audit-sink/status", operation_id = "get_audit_sink_status",
+    params(("organization" = String, Path), ("cluster" = String, Path)),
+    responses((status = 200, description = "The outcome of the last delivery.", body = AuditSinkStatus)))]
+pub(super) async fn sink_status(
+    state: State<Arc<CoreState>>,
+    ctx: ClusterContext,
+) -> ApiResult<Json<AuditSinkStatus>> {
+    Ok(Json(state.db.audit_delivery(ctx.cluster.id).await?.status))
+}
+
+#[utoipa::path(get, path = "/api/v1/organizations/{organization}/clusters/{cluster}/logs", operation_id = "list_control_plane_logs",
+    description = "Returns the recent errors of the cluster's webhooks, scheduler and controllers. Each replica keeps \
+     its last 250 until it hibernates or restarts.",
+    params(("organization" = String, Path), ("cluster" = String, Path), ControlPlaneLogFilter),
+    responses((status = 200, description = "All entries of the reachable replicas, newest first.", body = Page<ControlPlaneLogEntry>)))]
+pub(super) async fn logs(
+    state: State<Arc<LifecycleState>>,
+    ctx: ClusterContext,
+    uri: Uri,
+) -> ApiResult<Json<Page<ControlPlaneLogEntry>>> {
+    let filter: ControlPlaneLogFilter = parse_filter(&uri)?;
+    let mut results = cell_calls::query_all(&state, &ctx.cluster, &filter).await?;
+    if results.iter().all(Result::is_err)
+        && let Some(Err(error)) = results.pop()
+    {
+        return Err(error);
+    }
+    let mut items: Vec<ControlPlaneLogEntry> = results.into_iter().flatten().flatten().collect();
+    items.sort_by_key(|entry| std::cmp::Reverse(entry.time));
+    Ok(Json(Page { items, next: None }))
+}

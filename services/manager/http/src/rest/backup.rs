@@ -1,0 +1,157 @@
+//! Handlers for backups: restore points and forks. Restores and undeletes are in `restores`.
+//!
+//! The manager only forwards requests and responses. Only cells see a backup's contents and its key.
+
+use std::sync::Arc;
+
+use axum::Json;
+use axum::extract::{Path, State};
+use axum::http::{HeaderMap, StatusCode};
+use base_ids::ClusterId;
+use fleet_model::backup::{
+    BackupVerification, CreateFork, Fork, RestorePoint, RestorePoints, RestoreTarget, RestoreWindow,
+};
+use fleet_model::{Cluster, CreateCluster, Problem};
+use fleet_rpc::{BackupPoint, BackupWindow, ListRestorePointsRequest, VerifyRestorePointRequest};
+use manager_core::problem::ApiError;
+use manager_db::ForkOrigin;
+use manager_identity::cluster_access::ClusterNeed;
+use manager_lifecycle::driver::DriveError;
+use manager_lifecycle::restore::{to_restore_point, to_rpc_point};
+use manager_lifecycle::{LifecycleState, backup, isolation};
+use manager_recovery::backup_verification;
+
+use super::access::{ClusterContext, OrganizationContext};
+use super::body::JsonBody;
+use super::credentials::require_ready;
+use super::extract::NewId;
+use super::{ApiResult, clusters};
+
+#[utoipa::path(get, path = "/api/v1/organizations/{organization}/clusters/{cluster}/restore-points", operation_id = "list_restore_points",
+    params(("organization" = String, Path), ("cluster" = String, Path)),
+    responses((status = 200, body = RestorePoints), (status = 409, body = Problem)))]
+pub(super) async fn points(
+    state: State<Arc<LifecycleState>>,
+    ctx: ClusterContext,
+) -> ApiResult<Json<RestorePoints>> {
+    require_ready(&ctx.cluster)?;
+    let id = ctx.cluster.id;
+    let response =
+        backup::call_any_cell(&state, &ctx.cluster, backup::StandIn::IfLost, |mut cell| async move {
+            cell.list_restore_points(ListRestorePointsRequest { cluster_id: id.to_string() }).await
+        })
+        .await
+        .map_err(backup_error)?;
+    let to_window = |window: BackupWindow| {
+        Some(RestoreWindow { first: to_restore_point(window.first?), last: to_restore_point(window.last?) })
+    };
+    let windows = response.windows.into_iter().filter_map(to_window).collect();
+    Ok(Json(RestorePoints {
+        windows,
+        failing: response.failing,
+        restoring: response.restoring,
+        incomplete: response.incomplete,
+    }))
+}
+
+#[utoipa::path(get, path = "/api/v1/organizations/{organization}/clusters/{cluster}/restore-points/{point}", operation_id = "get_restore_point",
+    description = "Reads and verifies the complete state at this point. The cluster's Kubernetes API serves it \
+     read-only under `/history/{revision}`.",
+    params(("organization" = String, Path), ("cluster" = String, Path),
+        ("point" = String, Path, description = "`latest`, a revision, or an RFC 3339 time")),
+    responses((status = 200, body = RestorePoint),
+        (status = 409, description = "The backup does not contain this point, or cannot be read.", body = Problem)))]
+pub(super) async fn point(
+    state: State<Arc<LifecycleState>>,
+    ctx: ClusterContext,
+    Path(path): Path<(String, String, String)>,
+) -> ApiResult<Json<RestorePoint>> {
+    let point = path.2.parse().map_err(|_| ApiError::NotFound("point"))?;
+    Ok(Json(to_restore_point(verify(&state, &ctx.cluster, point, false, backup::StandIn::IfLost).await?)))
+}
+
+#[utoipa::path(post, path = "/api/v1/organizations/{organization}/forks", operation_id = "fork_cluster",
+    request_body = CreateFork, params(("organization" = String, Path)),
+    responses((status = 201, description = "The new cluster is ready. If creation takes longer than 10 s, its state is `creating` and \
+     `operation` identifies the running operation.", body = Fork,
+            headers(("Roadstead-Operation" = String, description = "ID of the operation that creates the cluster"))),
+        (status = 409, description = "The name is already in use, the source is quarantined, or the backup does not contain this point or cannot be read.", body = Problem)))]
+pub(super) async fn fork(
+    state: State<Arc<LifecycleState>>,
+    ctx: OrganizationContext,
+    new_id: NewId,
+    JsonBody(request): JsonBody<CreateFork>,
+) -> ApiResult<(StatusCode, HeaderMap, Json<Fork>)> {
+    let source =
+        state.db.cluster(ctx.organization.id, &request.source).await?.ok_or(ApiError::NotFound("cluster"))?;
+    let source = ctx.clone().into_cluster(&state, source, ClusterNeed::Data).await?.cluster;
+    super::hibernation::check_not_hibernated_by_operator(&state, &ctx.caller, source.id).await?;
+    // The copy would cause the same fault in a shared cell.
+    isolation::check_not_quarantined(&source, "be forked")?;
+
+    // Verify first, so that an unreadable point does not leave a cluster behind.
+    let origin = match state.db.fork_origin(ClusterId::from_uuid(new_id.id)).await? {
+        Some(stored_origin) => stored_origin,
+        None => {
+            let by_operator = ctx.caller.is_operator();
+            let stand_in = backup::StandIn::IfLost;
+            let verified_point = verify(&state, &source, request.point, !by_operator, stand_in).await?;
+            let replace_lost_volumes = request.replace_lost_volumes;
+            ForkOrigin { source: source.id, state: verified_point, by_operator, replace_lost_volumes }
+        }
+    };
+
+    let provider = Some(source.provider).filter(|name| !name.is_empty());
+    let mut spec = source.spec;
+    // A copy is often made to outlast its source.
+    spec.settings.time_to_live_seconds = None;
+    let cluster = CreateCluster {
+        replicas: request.replicas,
+        provider,
+        isolation: source.isolation,
+        kubernetes_version: Some(source.kubernetes_version),
+        spec,
+        ..CreateCluster::named(request.name)
+    };
+
+    let (status, headers, Json(cluster)) =
+        clusters::create_from(state, ctx, new_id, cluster, Some(origin)).await?;
+    Ok((status, headers, Json(Fork { cluster, point: to_restore_point(origin.state) })))
+}
+
+#[utoipa::path(post, path = "/api/v1/fleet/verify-backups", operation_id = "verify_backups",
+    description = "Restores the next sample of backups in memory, and those whose last verification failed. No \
+     cluster is woken or changed. Waits up to 20 s for the results.",
+    responses((status = 200, body = BackupVerification)))]
+pub(super) async fn verify_sample(state: State<Arc<LifecycleState>>) -> ApiResult<Json<BackupVerification>> {
+    Ok(Json(backup_verification::run_now(&state).await?))
+}
+
+/// Verifies the state at `point`. With `must_fit`, rejects a state that exceeds a new cluster's quota.
+async fn verify(
+    state: &LifecycleState,
+    cluster: &Cluster,
+    point: RestoreTarget,
+    must_fit: bool,
+    stand_in: backup::StandIn,
+) -> ApiResult<BackupPoint> {
+    require_ready(cluster)?;
+    let response = backup::call_any_cell(state, cluster, stand_in, |mut cell| async move {
+        let request = VerifyRestorePointRequest {
+            cluster_id: cluster.id.to_string(),
+            point: Some(to_rpc_point(point)),
+            for_fork: must_fit,
+            for_recovery: false,
+        };
+        cell.verify_restore_point(request).await
+    });
+    response.await.map_err(backup_error)
+}
+
+/// A backup that is full or cannot be read is a conflict, as it is for a restore. The cell itself has responded.
+fn backup_error(error: DriveError) -> ApiError {
+    match error {
+        DriveError::Backup { message, .. } => ApiError::Conflict(message),
+        other => other.into(),
+    }
+}

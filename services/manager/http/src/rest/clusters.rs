@@ -1,0 +1,188 @@
+//! Handlers for clusters.
+//!
+//! Not here: validating, placing and storing a cluster (`lifecycle::clusters`).
+
+use std::sync::Arc;
+
+use axum::Json;
+use axum::extract::rejection::QueryRejection;
+use axum::extract::{Query, State};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
+use base_ids::{ClusterId, OperationId};
+use fleet_model::{Cluster, CreateCluster, Operation, Page, Problem, Role, UpdateCluster};
+use manager_core::problem::ApiError;
+use manager_db::ForkOrigin;
+use manager_identity::cluster_access;
+use manager_lifecycle::deletion::{self, DeletionRequest};
+use manager_lifecycle::settings::{self, SettingsChange};
+use manager_lifecycle::{LifecycleState, clusters, isolation, names, observe};
+use serde::Deserialize;
+
+use super::ApiResult;
+use super::access::{ClusterContext, OrganizationContext};
+use super::body::JsonBody;
+use super::extract::{NewId, PageQuery};
+use super::filter::{ListFilter, filtered_page};
+
+/// Response header with the ID of the operation that a request started.
+const OPERATION_HEADER: HeaderName = HeaderName::from_static("roadstead-operation");
+
+#[utoipa::path(get, path = "/api/v1/organizations/{organization}/clusters", operation_id = "list_clusters",
+    params(("organization" = String, Path), ListFilter, PageQuery),
+    responses((status = 200, body = Page<Cluster>), (status = 400, body = Problem), (status = 401, body = Problem),
+        (status = 404, body = Problem)))]
+pub(super) async fn list(
+    state: State<Arc<LifecycleState>>,
+    ctx: OrganizationContext,
+    filter: ListFilter,
+    query: PageQuery,
+) -> ApiResult<Json<Page<Cluster>>> {
+    let db = &state.db;
+    let organization = ctx.organization.id;
+    let only = ctx.only_cluster();
+    let fetch =
+        |after: String, limit: i64| async move { db.clusters(organization, only, &after, limit).await };
+    let visible = ctx.visible_clusters(&state, None).await?;
+    let is_selected =
+        |item: &Cluster| visible.contains(item.id) && filter.matches(item.name.as_str(), &item.labels);
+    let Json(Page { items, next }) =
+        filtered_page(&query, |item: &Cluster| item.name.to_string(), is_selected, fetch).await?;
+    let items = items.into_iter().map(|cluster| observe::with_status(&state, cluster)).collect();
+    Ok(Json(Page { items, next }))
+}
+
+#[utoipa::path(post, path = "/api/v1/organizations/{organization}/clusters", operation_id = "create_cluster", request_body = CreateCluster,
+    params(("organization" = String, Path)),
+    responses((status = 201, description = "The cluster is ready. If creation takes longer than 10 s, its state is `creating` and `operation` \
+     identifies the running operation.", body = Cluster,
+            headers(("Roadstead-Operation" = String, description = "ID of the operation that creates the cluster"))),
+        (status = 400, body = Problem), (status = 401, body = Problem), (status = 403, body = Problem),
+        (status = 404, body = Problem), (status = 409, body = Problem), (status = 413, body = Problem),
+        (status = 415, body = Problem), (status = 422, body = Problem), (status = 503, body = Problem)))]
+pub(super) async fn create(
+    state: State<Arc<LifecycleState>>,
+    ctx: OrganizationContext,
+    new_id: NewId,
+    JsonBody(request): JsonBody<CreateCluster>,
+) -> ApiResult<(StatusCode, HeaderMap, Json<Cluster>)> {
+    let actor = ctx.caller.actor();
+    let desired = &request.spec.settings;
+    if !desired.oidc_issuers.is_empty() {
+        cluster_access::admit_lasting_access(&state, &ctx.caller, &ctx.organization, None).await?;
+    }
+    if ctx.role < Role::Admin && !desired.allowed_cloud_resources.is_empty() {
+        return Err(ApiError::Forbidden(
+            "only an admin of the organization can assign cloud resources to a cluster",
+        ));
+    }
+    let change = SettingsChange { organization: ctx.organization.id, actor: &actor, cluster: None, desired };
+    settings::admit(&state, &change).await.map_err(|error| error.nested_under("/settings"))?;
+    create_from(state, ctx, new_id, request, None).await
+}
+
+/// Creates a cluster. If it has an `origin`, it is filled from that backup before it becomes ready.
+pub(super) async fn create_from(
+    state: State<Arc<LifecycleState>>,
+    ctx: OrganizationContext,
+    new_id: NewId,
+    mut request: CreateCluster,
+    origin: Option<ForkOrigin>,
+) -> ApiResult<(StatusCode, HeaderMap, Json<Cluster>)> {
+    // A developer administers the new cluster, and must not reach the resources of other clusters through it.
+    if ctx.role < Role::Admin {
+        request.spec.settings.restrict_cloud_resources = true;
+        request.spec.settings.allowed_cloud_resources.clear();
+    }
+
+    let id = ClusterId::from_uuid(new_id.id);
+    let organization = &ctx.organization;
+    let (cluster, operation) =
+        clusters::create(&state, organization, id, new_id.is_retry, request, origin).await?;
+    crate::rest::access_entries::add_creator(&state, &ctx.caller, ctx.role, &cluster).await?;
+    let cluster = names::with_endpoint(&state, cluster);
+    Ok((StatusCode::CREATED, operation.map(operation_header).unwrap_or_default(), Json(cluster)))
+}
+
+#[utoipa::path(get, path = "/api/v1/organizations/{organization}/clusters/{cluster}", operation_id = "get_cluster",
+    params(("organization" = String, Path), ("cluster" = String, Path)),
+    responses((status = 200, body = Cluster), (status = 401, body = Problem), (status = 404, body = Problem)))]
+pub(super) async fn get(state: State<Arc<LifecycleState>>, ctx: ClusterContext) -> ApiResult<Json<Cluster>> {
+    Ok(Json(observe::with_status(&state, ctx.cluster)))
+}
+
+#[utoipa::path(patch, path = "/api/v1/organizations/{organization}/clusters/{cluster}", operation_id = "update_cluster",
+    params(("organization" = String, Path), ("cluster" = String, Path)),
+    request_body(content = UpdateCluster, content_type = "application/merge-patch+json"),
+    responses((status = 200, body = Cluster), (status = 400, body = Problem), (status = 401, body = Problem),
+        (status = 403, body = Problem), (status = 404, body = Problem), (status = 409, body = Problem),
+        (status = 413, body = Problem), (status = 415, body = Problem), (status = 503, body = Problem)))]
+pub(super) async fn update(
+    state: State<Arc<LifecycleState>>,
+    ctx: ClusterContext,
+    JsonBody(change): JsonBody<UpdateCluster>,
+) -> ApiResult<Json<Cluster>> {
+    let cluster =
+        clusters::update(&state, &ctx.organization, ctx.cluster, &change, ctx.role >= Role::Admin).await?;
+    Ok(Json(names::with_endpoint(&state, cluster)))
+}
+
+#[utoipa::path(post, path = "/api/v1/organizations/{organization}/clusters/{cluster}/release", operation_id = "release_cluster",
+    params(("organization" = String, Path), ("cluster" = String, Path)),
+    responses((status = 200, description = "The cluster's quarantine has ended. It moves back to shared cells unless its `isolation` is `dedicated`.", body = Cluster),
+        (status = 409, description = "The cluster is quarantined only because of its organization.", body = Problem)))]
+pub(super) async fn release(
+    state: State<Arc<LifecycleState>>,
+    ctx: ClusterContext,
+) -> ApiResult<Json<Cluster>> {
+    let cluster = isolation::release_cluster(&state, &ctx.cluster).await?;
+    tracing::info!(tenant = %cluster.id, by = ctx.caller.name(), "cluster was released from quarantine");
+    Ok(Json(observe::with_status(&state, cluster)))
+}
+
+/// Options of a deletion.
+#[derive(Debug, Deserialize, utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(super) struct DeleteQuery {
+    /// Destroy the cluster's data, keys and backups now, without a retention period. Requires the admin role.
+    purge: Option<bool>,
+}
+
+#[utoipa::path(delete, path = "/api/v1/organizations/{organization}/clusters/{cluster}", operation_id = "delete_cluster",
+    params(("organization" = String, Path), ("cluster" = String, Path), DeleteQuery),
+    responses((status = 202, description = "Deletion has started. The operation finishes once the cluster's machines and load balancers are \
+     deleted. The cluster can be recovered until its retention period ends. A purge finishes with a receipt.", body = Operation,
+            headers(("Roadstead-Operation" = String, description = "ID of the operation"))),
+        (status = 400, body = Problem), (status = 401, body = Problem), (status = 403, body = Problem),
+        (status = 404, body = Problem),
+        (status = 409, description = "The cluster has deletion protection.", body = Problem),
+        (status = 503, body = Problem)))]
+pub(super) async fn delete(
+    state: State<Arc<LifecycleState>>,
+    ctx: ClusterContext,
+    query: Result<Query<DeleteQuery>, QueryRejection>,
+) -> ApiResult<(StatusCode, HeaderMap, Json<Operation>)> {
+    let purge = query.map_err(|error| ApiError::Invalid(error.body_text()))?.purge.unwrap_or_default();
+    let operation = deletion::delete(&state, ctx.cluster.id, deletion_request(&ctx, purge)?).await?;
+    tracing::info!(tenant = %ctx.cluster.id, by = ctx.caller.name(), purge, "deletion requested");
+    Ok(accepted(operation))
+}
+
+/// Returns the request for a deletion, if the caller may make it.
+pub(super) fn deletion_request(ctx: &ClusterContext, purge: bool) -> ApiResult<DeletionRequest> {
+    if purge && ctx.role < Role::Admin {
+        return Err(ApiError::Forbidden("only an admin of the organization can purge a cluster"));
+    }
+    Ok(if purge { DeletionRequest::Purge } else { DeletionRequest::Delete })
+}
+
+/// Builds the 202 response for an operation that continues in the background.
+pub(super) fn accepted(operation: Operation) -> (StatusCode, HeaderMap, Json<Operation>) {
+    (StatusCode::ACCEPTED, operation_header(operation.id), Json(operation))
+}
+
+/// Builds the header that carries an operation's ID.
+pub(super) fn operation_header(id: OperationId) -> HeaderMap {
+    // A UUID is always a valid header value.
+    let value = HeaderValue::from_str(&id.to_string()).ok();
+    value.map(|value| (OPERATION_HEADER, value)).into_iter().collect()
+}

@@ -1,0 +1,158 @@
+//! Handlers for organization members.
+
+use std::sync::Arc;
+
+use axum::Json;
+use axum::extract::{Path, State};
+use axum::http::StatusCode;
+use fleet_model::{CreateMember, Member, Page, Problem, Role, UpdateMember};
+use manager_core::changefeed::announce_access_change;
+use manager_core::problem::{ApiError, concurrent_modification};
+use manager_core::time::saturating_add;
+use manager_core::{CoreState, secret};
+use manager_db::{DbError, InviteOutcome, MAX_MEMBERS, MemberChangeOutcome, NewInvitation};
+use manager_identity::accounts::{INVITATION_LIFETIME, send_invitation};
+use manager_identity::cluster_access::admit_lasting_access;
+use manager_identity::invitations::{conceal_account, find_member};
+
+use super::ApiResult;
+use super::access::OrganizationContext;
+use super::body::JsonBody;
+use super::extract::{PageQuery, page};
+
+const LAST_ADMIN: &str = "this is the organization's last admin; make another member an admin first";
+
+#[utoipa::path(get, path = "/api/v1/organizations/{organization}/members", operation_id = "list_members",
+    tag = "members", params(("organization" = String, Path), PageQuery),
+    responses((status = 200, body = Page<Member>)))]
+pub(super) async fn list(
+    state: State<Arc<CoreState>>,
+    ctx: OrganizationContext,
+    query: PageQuery,
+) -> ApiResult<Json<Page<Member>>> {
+    let limit = query.limit()?;
+    let items = state.db.members(ctx.organization.id, query.after(), limit + 1).await?;
+    let items: Vec<Member> =
+        items.into_iter().map(|member| conceal_account(ctx.organization.id, member)).collect();
+    Ok(page(items, limit, |item| item.user.email.to_string()))
+}
+
+#[utoipa::path(post, path = "/api/v1/organizations/{organization}/members", request_body = CreateMember,
+    operation_id = "create_member", tag = "members", params(("organization" = String, Path)),
+    responses((status = 201, body = Member,
+            description = "The user is invited, by email unless the response has the code. Inviting a user again replaces the \
+             earlier invitation."),
+        (status = 409, body = Problem, description = "The user is already a member, or the organization has reached its member limit.")))]
+pub(super) async fn create(
+    state: State<Arc<CoreState>>,
+    ctx: OrganizationContext,
+    JsonBody(request): JsonBody<CreateMember>,
+) -> ApiResult<(StatusCode, Json<Member>)> {
+    check_member_role(request.role)?;
+
+    let new_secret = secret::generate(secret::INVITATION_PREFIX);
+    // A member gets no message. The transaction below reports the conflict.
+    let member = match state.db.user_by_email(&request.email).await? {
+        Some(row) => state.db.member(ctx.organization.id, row.user.id).await?,
+        None => None,
+    };
+    let mailed = member.is_none_or(|member| member.invited)
+        && send_invitation(&state, &ctx.caller, &ctx.organization, &request.email, &new_secret.plaintext)
+            .await?;
+
+    let now = state.now();
+    let invitation = NewInvitation {
+        id: &new_secret.id,
+        secret_hash: &new_secret.hash,
+        created_by: ctx.caller.responsible_user(),
+        created_by_token: ctx.caller.token_id(),
+        mailed,
+        expires_at: saturating_add(now, INVITATION_LIFETIME),
+    };
+
+    let organization = &ctx.organization;
+    let conflict = |reason: String| Err(ApiError::Conflict(reason));
+    match state.db.invite(organization.id, &request.email, request.role, &invitation, now).await {
+        Ok(InviteOutcome::Done(member)) => {
+            // An admin who knew the code could accept it, and so take someone else's address.
+            let code = state.mail.reveals_codes(ctx.caller.is_operator()).then_some(new_secret.plaintext);
+            let invitation_folder = state.mail.directory().map(|path| path.display().to_string());
+            let member =
+                Member { invitation: code, invitation_folder, ..conceal_account(organization.id, *member) };
+            Ok((StatusCode::CREATED, Json(member)))
+        }
+        Ok(InviteOutcome::IsMember) => {
+            conflict(format!("{} is already a member of {}", request.email, organization.name))
+        }
+        Ok(InviteOutcome::TooMany) => {
+            conflict(format!("an organization can have at most {MAX_MEMBERS} members"))
+        }
+        Ok(InviteOutcome::InviterRemoved) => Err(ApiError::NotFound("organization")),
+        Err(DbError::Constraint) => Err(concurrent_modification()),
+        Err(error) => Err(error.into()),
+    }
+}
+
+#[utoipa::path(patch, path = "/api/v1/organizations/{organization}/members/{user}", request_body = UpdateMember,
+    operation_id = "update_member", tag = "members",
+    params(("organization" = String, Path), ("user" = String, Path, format = "uuid")),
+    responses((status = 200, body = Member),
+        (status = 409, body = Problem, description = "The last admin cannot be demoted, nor the last one that the security policy needs.")))]
+pub(super) async fn update(
+    state: State<Arc<CoreState>>,
+    ctx: OrganizationContext,
+    Path((_organization, user)): Path<(String, String)>,
+    JsonBody(request): JsonBody<UpdateMember>,
+) -> ApiResult<Json<Member>> {
+    check_member_role(request.role)?;
+    let before = find_member(&state, ctx.organization.id, &user).await?;
+    let user = before.user.id;
+    if !before.role.includes(request.role) {
+        admit_lasting_access(&state, &ctx.caller, &ctx.organization, None).await?;
+    }
+    to_result(state.db.set_role(ctx.organization.id, user, request.role, state.now()).await?)?;
+    // A demotion revokes kubeconfigs, which must reach the clusters.
+    state.wake_driver.notify_one();
+    announce_access_change(&state, Some(user)).await;
+    let member = state.db.member(ctx.organization.id, user).await?;
+    member
+        .map(|member| Json(conceal_account(ctx.organization.id, member)))
+        .ok_or(ApiError::NotFound("member"))
+}
+
+#[utoipa::path(delete, path = "/api/v1/organizations/{organization}/members/{user}",
+    operation_id = "delete_member", tag = "members",
+    params(("organization" = String, Path), ("user" = String, Path, format = "uuid")),
+    responses((status = 204, description = "The member is removed, and the tokens that they created in this organization are deleted. \
+     Kubeconfigs issued to the member or to those tokens are revoked."),
+        (status = 409, body = Problem, description = "The last admin cannot be removed, nor the last one that the security policy needs.")))]
+pub(super) async fn delete(
+    state: State<Arc<CoreState>>,
+    ctx: OrganizationContext,
+    Path((_organization, user)): Path<(String, String)>,
+) -> ApiResult<StatusCode> {
+    let user = find_member(&state, ctx.organization.id, &user).await?.user.id;
+    to_result(state.db.remove_member(ctx.organization.id, user, state.now()).await?)?;
+    state.wake_driver.notify_one();
+    announce_access_change(&state, Some(user)).await;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+fn check_member_role(role: Role) -> ApiResult<()> {
+    match role {
+        Role::Billing | Role::Viewer | Role::Developer | Role::Admin => Ok(()),
+        Role::Operator | Role::Metrics => {
+            let detail =
+                format!("a member's role must be admin, developer, viewer or billing, not {}", role.as_str());
+            Err(ApiError::field("/role", detail))
+        }
+    }
+}
+
+fn to_result(outcome: MemberChangeOutcome) -> ApiResult<()> {
+    match outcome {
+        MemberChangeOutcome::Done => Ok(()),
+        MemberChangeOutcome::Missing => Err(ApiError::NotFound("member")),
+        MemberChangeOutcome::LastAdmin => Err(ApiError::Conflict(LAST_ADMIN.to_owned())),
+    }
+}

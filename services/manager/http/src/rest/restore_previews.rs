@@ -1,0 +1,122 @@
+//! Handlers that preview a restore, an undelete or a fork. A preview names objects of all namespaces, so it needs the
+//! same access as the change itself.
+
+use std::sync::Arc;
+
+use axum::Json;
+use axum::extract::{Query, State};
+use axum::http::Uri;
+use fleet_model::Problem;
+use fleet_model::backup::{PreviewAction, RestorePreview, RestorePreviewQuery, RestoreTarget};
+use manager_core::problem::ApiError;
+use manager_lifecycle::{LifecycleState, backup, isolation};
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+
+use super::ApiResult;
+use super::access::ClusterContext;
+use super::credentials::require_ready;
+
+/// The fields of the restore to preview.
+#[derive(Debug, Deserialize, utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(super) struct RestoreParams {
+    /// The state to restore: `latest`, a revision, or an RFC 3339 time.
+    #[param(value_type = String, example = "latest")]
+    point: RestoreTarget,
+    /// As in the restore.
+    with_rbac: Option<bool>,
+    /// As in the restore.
+    replace_lost_volumes: Option<bool>,
+}
+
+/// The fields of the undelete to preview.
+#[derive(Debug, Deserialize, utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(super) struct UndeleteParams {
+    /// The resource type, as in kubectl. Use `PLURAL.GROUP` for a custom resource.
+    resource: String,
+    /// The object's namespace. Defaults to `default`, but is required for a namespaced custom resource.
+    namespace: Option<String>,
+    /// The object's name.
+    name: String,
+    /// As in the undelete.
+    replace_lost_volumes: Option<bool>,
+}
+
+/// The fields of the fork to preview.
+#[derive(Debug, Deserialize, utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(super) struct ForkParams {
+    /// The state to copy: `latest` (the default), a revision, or an RFC 3339 time.
+    #[param(value_type = Option<String>, example = "latest")]
+    point: Option<RestoreTarget>,
+    /// As in the fork.
+    replace_lost_volumes: Option<bool>,
+}
+
+#[utoipa::path(get, path = "/api/v1/organizations/{organization}/clusters/{cluster}/restore-preview", operation_id = "preview_restore",
+    description = "Shows what a restore would change, what would not come back, and what would run a second time.",
+    params(("organization" = String, Path), ("cluster" = String, Path), RestoreParams),
+    responses((status = 200, body = RestorePreview), (status = 400, body = Problem), (status = 503, body = Problem),
+        (status = 409, description = "The restore would fail.", body = Problem)))]
+pub(super) async fn restore(
+    state: State<Arc<LifecycleState>>,
+    ctx: ClusterContext,
+    uri: Uri,
+) -> ApiResult<Json<RestorePreview>> {
+    let RestoreParams { point, with_rbac, replace_lost_volumes } = parse_query(&uri)?;
+    let action = PreviewAction::Restore { point, with_rbac: with_rbac.unwrap_or_default() };
+    preview(&state, &ctx, action, replace_lost_volumes).await
+}
+
+#[utoipa::path(get, path = "/api/v1/organizations/{organization}/clusters/{cluster}/undelete-preview", operation_id = "preview_undelete",
+    description = "Shows what an undelete would change, what would not come back, and what would run a second time.",
+    params(("organization" = String, Path), ("cluster" = String, Path), UndeleteParams),
+    responses((status = 200, body = RestorePreview), (status = 400, body = Problem), (status = 503, body = Problem),
+        (status = 409, description = "The undelete would fail.", body = Problem)))]
+pub(super) async fn undelete(
+    state: State<Arc<LifecycleState>>,
+    ctx: ClusterContext,
+    uri: Uri,
+) -> ApiResult<Json<RestorePreview>> {
+    let UndeleteParams { resource, namespace, name, replace_lost_volumes } = parse_query(&uri)?;
+    preview(&state, &ctx, PreviewAction::Undelete { resource, namespace, name }, replace_lost_volumes).await
+}
+
+#[utoipa::path(get, path = "/api/v1/organizations/{organization}/clusters/{cluster}/fork-preview", operation_id = "preview_fork",
+    description = "Shows what a fork of this cluster would not get, and what would run a second time in it.",
+    params(("organization" = String, Path), ("cluster" = String, Path), ForkParams),
+    responses((status = 200, body = RestorePreview), (status = 400, body = Problem), (status = 503, body = Problem),
+        (status = 409, description = "This state cannot be forked.", body = Problem)))]
+pub(super) async fn fork(
+    state: State<Arc<LifecycleState>>,
+    ctx: ClusterContext,
+    uri: Uri,
+) -> ApiResult<Json<RestorePreview>> {
+    let ForkParams { point, replace_lost_volumes } = parse_query(&uri)?;
+    super::hibernation::check_not_hibernated_by_operator(&state, &ctx.caller, ctx.cluster.id).await?;
+    isolation::check_not_quarantined(&ctx.cluster, "be forked")?;
+
+    let action =
+        PreviewAction::Fork { point: point.unwrap_or_default(), may_raise_quota: ctx.caller.is_operator() };
+    preview(&state, &ctx, action, replace_lost_volumes).await
+}
+
+fn parse_query<T: DeserializeOwned>(uri: &Uri) -> ApiResult<T> {
+    let Query(params) =
+        Query::<T>::try_from_uri(uri).map_err(|error| ApiError::Invalid(error.body_text()))?;
+    Ok(params)
+}
+
+async fn preview(
+    state: &LifecycleState,
+    ctx: &ClusterContext,
+    action: PreviewAction,
+    replace_lost_volumes: Option<bool>,
+) -> ApiResult<Json<RestorePreview>> {
+    require_ready(&ctx.cluster)?;
+    let query =
+        RestorePreviewQuery { action, replace_lost_volumes: replace_lost_volumes.unwrap_or_default() };
+    Ok(Json(backup::preview(state, &ctx.cluster, &query).await?))
+}

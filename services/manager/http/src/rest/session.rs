@@ -1,0 +1,290 @@
+//! Handlers for signing in and out, changing one's password, and accepting an invitation.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use axum::Json;
+use axum::extract::{FromRequestParts, State};
+use axum::http::header::{CACHE_CONTROL, SET_COOKIE, USER_AGENT};
+use axum::http::request::Parts;
+use axum::http::{HeaderValue, StatusCode};
+use axum::response::{IntoResponse, Response};
+use base_ids::UserId;
+use fleet_model::{
+    AcceptInvitation, ChangePassword, CreateSession, EmailAddress, Identity, Problem, SecretString, Session,
+    User,
+};
+use manager_core::problem::ApiError;
+use manager_core::{CoreState, changefeed, secret};
+use manager_db::{LinkPurpose, ProvenAccount};
+use manager_identity::IdentityState;
+use manager_identity::accounts::{self, totp};
+use manager_identity::auth::{self, Caller, password};
+
+use super::access::COOKIE;
+use super::body::JsonBody;
+use super::refusals::SenderNote;
+use super::{ApiResult, PeerAddress};
+
+/// The same message is used for an unknown user and a wrong password, so that neither is revealed.
+const INVALID_CREDENTIALS: &str = "email address or password is wrong";
+const NO_INVITATION: &str = "invitation; it may have expired or been used";
+
+/// A browser's `User-Agent` is shorter.
+const MAX_USER_AGENT_CHARS: usize = 200;
+
+/// The client of a request, for rate limits and for the list of sessions.
+pub(super) struct SignInClient {
+    pub(super) address: IpAddr,
+    pub(super) sender: SenderNote,
+    user_agent: Option<String>,
+}
+
+impl<S: Send + Sync> FromRequestParts<S> for SignInClient {
+    type Rejection = ApiError;
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> ApiResult<SignInClient> {
+        let peer = parts.extensions.get::<PeerAddress>();
+        let peer = peer.ok_or_else(|| ApiError::Internal("the request has no peer address".into()))?;
+        let user_agent = parts.headers.get(USER_AGENT).and_then(|value| value.to_str().ok());
+        Ok(SignInClient {
+            address: peer.0.ip().to_canonical(),
+            sender: parts.extensions.get().cloned().unwrap_or_default(),
+            user_agent: user_agent.map(|text| text.chars().take(MAX_USER_AGENT_CHARS).collect()),
+        })
+    }
+}
+
+#[utoipa::path(post, path = "/api/v1/sessions", request_body = CreateSession, operation_id = "create_session",
+    tag = "session", security(()),
+    responses((status = 201, body = Session, description = "Signed in. The session secret is also set as a cookie."),
+        (status = 401, body = Problem, description = "The credentials are wrong. If `errors` names `/totp_code`, only the second factor is missing or wrong.")))]
+pub(super) async fn create(
+    state: State<Arc<IdentityState>>,
+    client: SignInClient,
+    JsonBody(request): JsonBody<CreateSession>,
+) -> ApiResult<Response> {
+    let row = match request.email.parse::<EmailAddress>() {
+        Ok(email) => state.db.user_by_email(&email).await?,
+        Err(_) => None,
+    };
+    let (user, hash) = row.map_or((None, None), |row| (Some(row.user), row.password_hash));
+    let matches =
+        password_matches(&state, &client, &request.email, &request.password, hash.as_deref()).await?;
+    let Some((user, password_hash)) = user.zip(hash).filter(|_| matches) else {
+        return Err(ApiError::WrongPassword(INVALID_CREDENTIALS));
+    };
+    let user_id = user.id;
+    let has_second_factor = totp::require(&state, user_id, request.totp_code.as_ref()).await?;
+    let account = ProvenAccount { user, password_hash, proven_at: state.now() };
+    let response = sign_in_response(&state, &client, account).await?;
+
+    // Adding a second factor ends the account's sessions, but may have missed this one.
+    if !has_second_factor {
+        totp::require(&state, user_id, None).await?;
+    }
+    Ok(response)
+}
+
+#[utoipa::path(get, path = "/api/v1/session", operation_id = "get_session", tag = "session",
+    responses((status = 200, body = Identity)))]
+pub(super) async fn get(caller: Caller) -> Json<Identity> {
+    Json(caller.identity())
+}
+
+#[utoipa::path(delete, path = "/api/v1/session", operation_id = "delete_session", tag = "session",
+    responses((status = 204, description = "Signed out."),
+        (status = 409, body = Problem, description = "The caller used an API token, which has no session to end.")))]
+pub(super) async fn delete(state: State<Arc<CoreState>>, caller: Caller) -> ApiResult<Response> {
+    if caller.is_single_sign_on() {
+        return super::sso::sign_out(&state, &caller).await;
+    }
+    let Some(session) = caller.session() else {
+        return Err(ApiError::Conflict("this is an API token, not a session; delete the token".to_owned()));
+    };
+    state.db.delete_session(session).await?;
+    changefeed::announce_access_change(&state, caller.responsible_user()).await;
+    let mut response = StatusCode::NO_CONTENT.into_response();
+    response.headers_mut().insert(SET_COOKIE, session_cookie("", 0)?);
+    Ok(response)
+}
+
+#[utoipa::path(put, path = "/api/v1/session/password", request_body = ChangePassword,
+    operation_id = "change_password", tag = "session",
+    responses((status = 204, description = "The password is changed, and the user's other sessions are ended."),
+        (status = 403, body = Problem), (status = 409, body = Problem)))]
+pub(super) async fn change_password(
+    state: State<Arc<IdentityState>>,
+    client: SignInClient,
+    caller: Caller,
+    JsonBody(request): JsonBody<ChangePassword>,
+) -> ApiResult<StatusCode> {
+    let (Some(user), Some(session)) = (caller.user(), caller.session()) else {
+        return Err(ApiError::Forbidden("an API token has no password"));
+    };
+    password::check(&request.new).map_err(|error| ApiError::field("/new", error.to_string()))?;
+    // Rate-limit this too, so that a stolen session cannot be used to guess the password.
+    let hash = state.db.user(user.id).await?.and_then(|row| row.password_hash);
+    if !password_matches(&state, &client, user.email.as_str(), &request.current, hash.as_deref()).await? {
+        return Err(ApiError::Forbidden("the current password is incorrect"));
+    }
+    let new_hash = state.passwords.hash(client.address, &request.new).await?;
+    if !state.db.change_password(user.id, &hash.unwrap_or_default(), &new_hash, session).await? {
+        return Err(ApiError::Conflict("the password was changed at the same time".to_owned()));
+    }
+    changefeed::announce_access_change(&state, Some(user.id)).await;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+#[utoipa::path(post, path = "/api/v1/invitations/accept", request_body = AcceptInvitation,
+    operation_id = "accept_invitation", tag = "session", security(()),
+    responses((status = 201, body = Session, description = "The invitation is accepted and the user is signed in."),
+        (status = 401, body = Problem), (status = 404, body = Problem),
+        (status = 422, body = Problem, description = "A name is required to create a new account.")))]
+pub(super) async fn accept(
+    state: State<Arc<IdentityState>>,
+    client: SignInClient,
+    JsonBody(request): JsonBody<AcceptInvitation>,
+) -> ApiResult<Response> {
+    let missing = || ApiError::NotFound(NO_INVITATION);
+    let (id, secret) =
+        secret::split(secret::INVITATION_PREFIX, request.invitation.expose()).ok_or_else(missing)?;
+
+    let operator_link = accounts::find_link(&state, LinkPurpose::Operator, &request.invitation).await?;
+    let (user, hash) = match &operator_link {
+        Some(link) => account_of(&state, &link.email).await?,
+        None => {
+            let row = state.db.invitation(id).await?.ok_or_else(missing)?;
+            if row.secret_hash != secret::hash(secret) || row.expires_at <= state.now() {
+                return Err(missing());
+            }
+            (row.user, row.password_hash)
+        }
+    };
+
+    let totp_code = request.totp_code.as_ref();
+    let account =
+        prove_account(&state, &client, user, hash, &request.name, &request.password, totp_code).await?;
+
+    let is_accepted = match &operator_link {
+        Some(link) => state.db.add_operator(link, &account).await?,
+        None => state.db.accept_invitation(id, &account).await?,
+    };
+    if !is_accepted {
+        return Err(missing());
+    }
+
+    sign_in_response(&state, &client, account).await
+}
+
+/// Returns the user with this address and their password hash, or a new user who is not stored yet.
+pub(super) async fn account_of(state: &CoreState, email: &EmailAddress) -> ApiResult<(User, Option<String>)> {
+    Ok(match state.db.user_by_email(email).await? {
+        Some(row) => (row.user, row.password_hash),
+        None => (User { id: UserId::generate(), email: email.clone(), name: String::new() }, None),
+    })
+}
+
+/// Checks the credentials of an account that has a `stored_hash`, or else prepares a new one. A link never replaces
+/// the credentials, because the admin who invites may know its code.
+pub(super) async fn prove_account(
+    state: &IdentityState,
+    client: &SignInClient,
+    mut user: User,
+    stored_hash: Option<String>,
+    name: &str,
+    password: &SecretString,
+    totp_code: Option<&SecretString>,
+) -> ApiResult<ProvenAccount> {
+    let password_hash = match stored_hash {
+        Some(hash) => {
+            if !password_matches(state, client, user.email.as_str(), password, Some(hash.as_str())).await? {
+                return Err(ApiError::WrongPassword(
+                    "an account with this email address already exists; enter its password, or reset it first",
+                ));
+            }
+            totp::require(state, user.id, totp_code).await?;
+            hash
+        }
+        None => {
+            user.name = validate_display_name(name)?;
+            hash_new_password(state, client, password).await?
+        }
+    };
+    Ok(ProvenAccount { user, password_hash, proven_at: state.now() })
+}
+
+/// Validates and hashes the field `password` of a request.
+pub(super) async fn hash_new_password(
+    state: &IdentityState,
+    client: &SignInClient,
+    new: &SecretString,
+) -> ApiResult<String> {
+    password::check(new).map_err(|error| ApiError::field("/password", error.to_string()))?;
+    Ok(state.passwords.hash(client.address, new).await?)
+}
+
+/// Checks a password within the rate limits of `account` and of the client.
+pub(super) async fn password_matches(
+    state: &IdentityState,
+    client: &SignInClient,
+    account: &str,
+    password: &SecretString,
+    hash: Option<&str>,
+) -> ApiResult<bool> {
+    client.sender.note_account(state, account).await?;
+    let attempt = state
+        .throttle
+        .take(account, Some(client.address), state.clock.monotonic())
+        .map_err(ApiError::RateLimited)?;
+    let matches = state.passwords.matches(client.address, password, hash).await?;
+    if matches {
+        state.throttle.refund(&attempt, state.clock.monotonic());
+    }
+    Ok(matches)
+}
+
+/// Starts a session, and returns it in the body and as a cookie.
+pub(super) async fn sign_in_response(
+    state: &CoreState,
+    client: &SignInClient,
+    account: ProvenAccount,
+) -> ApiResult<Response> {
+    let session = auth::start_session(state, account.user).await?;
+    // A new password ends all sessions. It may have been set while the old one was being checked.
+    let current_hash = state.db.user(session.user.id).await?.and_then(|row| row.password_hash);
+    if current_hash != Some(account.password_hash) {
+        state.db.delete_session(&session.id).await?;
+        return Err(ApiError::WrongPassword(INVALID_CREDENTIALS));
+    }
+    state.db.describe_session(&session.id, &client.address.to_string(), client.user_agent.as_deref()).await?;
+    let cookie = session_cookie(&session.secret, auth::MAX_SESSION_LIFETIME.as_secs())?;
+    let mut response = (StatusCode::CREATED, Json(session)).into_response();
+    response.headers_mut().insert(SET_COOKIE, cookie);
+    response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    Ok(response)
+}
+
+/// Builds the session cookie. The `__Host-` prefix makes browsers require this exact host, TLS and `Path=/`.
+fn session_cookie(secret: &str, max_age_seconds: u64) -> ApiResult<HeaderValue> {
+    let text =
+        format!("{COOKIE}={secret}; Path=/; Secure; HttpOnly; SameSite=Strict; Max-Age={max_age_seconds}");
+    HeaderValue::try_from(text).map_err(|error| ApiError::Internal(Box::new(error)))
+}
+
+/// Validates a user's display name: a single line without control or bidirectional override characters.
+fn validate_display_name(name: &str) -> ApiResult<String> {
+    let name = name.trim();
+    if name.is_empty() {
+        return Err(ApiError::Contradiction { field: "/name", reason: "a new account needs a name" });
+    }
+    let is_bidi_control =
+        |c: char| matches!(c, '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+    let is_valid = (1..=100).contains(&name.chars().count())
+        && !name
+            .chars()
+            .any(|c| c.is_control() || is_bidi_control(c) || matches!(c, '\u{2028}' | '\u{2029}'));
+    if is_valid {
+        return Ok(name.to_owned());
+    }
+    Err(ApiError::field("/name", "must be 1 to 100 characters and contain no control characters"))
+}

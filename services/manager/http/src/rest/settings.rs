@@ -1,0 +1,57 @@
+//! Handlers for the settings that can be changed while a cluster serves.
+
+use std::sync::Arc;
+
+use axum::Json;
+use axum::extract::State;
+use fleet_model::ControlPlaneSettings;
+use manager_identity::cluster_access::{admit_lasting_access, require_grant};
+use manager_lifecycle::{LifecycleState, settings};
+use serde_json::Value;
+
+use super::ApiResult;
+use super::access::ClusterContext;
+use super::body::JsonBody;
+
+#[utoipa::path(get, path = "/api/v1/organizations/{organization}/clusters/{cluster}/settings", operation_id = "get_cluster_settings",
+    params(("organization" = String, Path), ("cluster" = String, Path)),
+    responses((status = 200, description = "All settings, including those that have their default.", body = ControlPlaneSettings)))]
+pub(super) async fn get(ctx: ClusterContext) -> Json<ControlPlaneSettings> {
+    Json(ctx.cluster.spec.settings)
+}
+
+#[utoipa::path(patch, path = "/api/v1/organizations/{organization}/clusters/{cluster}/settings", operation_id = "update_cluster_settings",
+    description = "Applies a JSON merge patch (RFC 7396). A setting that is set to null returns to its default.",
+    params(("organization" = String, Path), ("cluster" = String, Path)),
+    request_body(content = ControlPlaneSettings, content_type = "application/merge-patch+json"),
+    responses((status = 200, description = "All replicas use the settings.", body = ControlPlaneSettings)))]
+pub(super) async fn update(
+    state: State<Arc<LifecycleState>>,
+    ctx: ClusterContext,
+    JsonBody(patch): JsonBody<Value>,
+) -> ApiResult<Json<ControlPlaneSettings>> {
+    authorize_patch(&state, &ctx, &patch).await?;
+    Ok(Json(settings::patch(&state, ctx.cluster.id, &ctx.caller.actor(), &patch).await?))
+}
+
+/// Checks the conditions that some settings have for operators.
+pub(super) async fn authorize_patch(
+    state: &LifecycleState,
+    ctx: &ClusterContext,
+    patch: &Value,
+) -> ApiResult<()> {
+    let audit_policy = ctx.cluster.spec.settings.audit.policy.as_deref();
+    let changes_audit = patch.get("audit").is_some_and(|audit| audit["policy"].as_str() != audit_policy);
+    let current = serde_json::json!(ctx.cluster.spec.settings);
+    let changes = |name: &str| patch.get(name).is_some_and(|value| *value != current[name]);
+
+    // An issuer gives access to the cluster, and a cloud resource gives the cluster's users access to it. An audit
+    // policy can hide an operator's access, and the allowed sources limit it.
+    let has_issuers = patch["oidc_issuers"].as_array().is_some_and(|issuers| !issuers.is_empty());
+    if has_issuers || changes("allowed_cloud_resources") || changes("restrict_cloud_resources") {
+        admit_lasting_access(state, &ctx.caller, &ctx.organization, Some(ctx.cluster.id)).await?;
+    } else if changes_audit || changes("allowed_sources") {
+        require_grant(state, &ctx.caller, &ctx.organization, ctx.cluster.id).await?;
+    }
+    Ok(())
+}

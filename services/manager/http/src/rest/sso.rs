@@ -1,0 +1,208 @@
+//! Handlers for single sign-on, and for passing a sign-in from the browser to the CLI.
+//!
+//! [`open_confirmation`], [`start`] and [`callback`] are for browsers, and the OpenAPI document does not describe them.
+//! Any tenant chooses its issuer, so no response redirects to one. The console names the issuer, and the person
+//! decides whether to go there.
+
+use std::sync::Arc;
+
+use axum::Json;
+use axum::extract::{Extension, Path, State};
+use axum::http::header::{CACHE_CONTROL, COOKIE, HOST, LOCATION, REFERRER_POLICY, SET_COOKIE};
+use axum::http::{HeaderMap, StatusCode, Uri};
+use axum::response::{AppendHeaders, IntoResponse, Response};
+use base_ids::Slug;
+use fleet_model::sso::{CliCode, CliCredential, CreateCliCode, IdentityProvider, RedeemCliCode};
+use fleet_model::{Problem, SecretString};
+use manager_core::CoreState;
+use manager_core::problem::ApiError;
+use manager_identity::IdentityState;
+use manager_identity::auth::{self, Caller};
+use manager_identity::sso;
+use manager_identity::sso::provider::{self, FLOW_LIFETIME, SESSION_LIFETIME, WaitingCli};
+use serde_json::{Value, json};
+use url::form_urlencoded;
+
+use super::access::{self, OrganizationContext};
+use super::body::JsonBody;
+use super::{ApiResult, PeerAddress};
+
+/// Name of the cookie that ties the issuer's response to the browser that started the sign-in.
+const FLOW_COOKIE: &str = "__Host-sso-flow";
+
+#[utoipa::path(get, path = "/api/v1/organizations/{organization}/identity-provider", operation_id = "get_identity_provider",
+    params(("organization" = String, Path)), responses((status = 200, body = IdentityProvider)))]
+pub(super) async fn get_provider(
+    state: State<Arc<CoreState>>,
+    ctx: OrganizationContext,
+) -> ApiResult<Json<IdentityProvider>> {
+    provider::get(&state, ctx.organization.id).await.map(Json)
+}
+
+#[utoipa::path(patch, path = "/api/v1/organizations/{organization}/identity-provider", operation_id = "update_identity_provider",
+    description = "Configures single sign-on. A change that could take a role from someone ends all of its sessions. \
+     Browsers sign in at `/api/v1/sso/{organization}/start`.",
+    params(("organization" = String, Path)),
+    request_body(content = IdentityProvider, content_type = "application/merge-patch+json"),
+    responses((status = 200, body = IdentityProvider), (status = 422, body = Problem),
+        (status = 409, body = Problem, description = "The issuer cannot be used.")))]
+pub(super) async fn update_provider(
+    state: State<Arc<CoreState>>,
+    ctx: OrganizationContext,
+    JsonBody(patch): JsonBody<Value>,
+) -> ApiResult<Json<IdentityProvider>> {
+    provider::update(&state, ctx.organization.id, &patch).await.map(Json)
+}
+
+/// Sends the browser to the console's page that confirms a sign-in. The CLI adds the parameters `port` and `challenge`.
+pub(super) async fn open_confirmation(Path(organization): Path<String>, uri: Uri) -> ApiResult<Response> {
+    let organization: Slug = organization.parse().map_err(|_| ApiError::NotFound("organization"))?;
+    let cli = waiting_cli(&uri)?.map(|cli| format!("&port={}&challenge={}", cli.port, cli.challenge));
+    Ok(redirect(&format!("/sso?organization={organization}{}", cli.unwrap_or_default()), Vec::new()))
+}
+
+/// Starts a sign-in for the console's page, and returns the issuer's `url`. The callback needs the state in that URL,
+/// so the issuer can sign the browser in only after the person has gone there.
+pub(super) async fn start(
+    state: State<Arc<IdentityState>>,
+    Extension(peer): Extension<PeerAddress>,
+    Path(organization): Path<String>,
+    uri: Uri,
+    headers: HeaderMap,
+) -> ApiResult<Response> {
+    if !access::is_same_origin(&uri, &headers) {
+        return Err(ApiError::Forbidden("only the console can start a single sign-on"));
+    }
+    sso::admit(&state, peer.0.ip())?;
+
+    // The cookie is bound to this host. A forged one gains nothing, because the issuer checks the redirect URI.
+    let host =
+        uri.authority().map(|authority| authority.as_str()).or_else(|| headers.get(HOST)?.to_str().ok());
+    let (url, flow) =
+        provider::start(&state, &organization, host.unwrap_or_default(), waiting_cli(&uri)?).await?;
+    let flow_cookie = [(SET_COOKIE, cookie(FLOW_COOKIE, &flow, "Lax", FLOW_LIFETIME.as_secs()))];
+    let body = Json(json!({"url": url.as_str()}));
+    Ok((StatusCode::ACCEPTED, flow_cookie, [(CACHE_CONTROL, "no-store")], body).into_response())
+}
+
+fn waiting_cli(uri: &Uri) -> ApiResult<Option<WaitingCli>> {
+    match (parameter(uri, "port").map(|port| port.parse::<u16>()), parameter(uri, "challenge")) {
+        (None, None) => Ok(None),
+        (Some(Ok(port)), Some(challenge)) if sso::is_challenge(&challenge) => {
+            Ok(Some(WaitingCli { port, challenge }))
+        }
+        _ => Err(ApiError::Invalid("the link is incomplete; run `roadstead login` again".to_owned())),
+    }
+}
+
+/// Receives the issuer's response, and signs in the browser or the waiting CLI.
+pub(super) async fn callback(
+    state: State<Arc<IdentityState>>,
+    Extension(peer): Extension<PeerAddress>,
+    Path(organization): Path<String>,
+    uri: Uri,
+    headers: HeaderMap,
+) -> ApiResult<Response> {
+    sso::admit(&state, peer.0.ip())?;
+
+    let given_state = parameter(&uri, "state").unwrap_or_default();
+    let flow = headers
+        .get_all(COOKIE)
+        .iter()
+        .filter_map(|value| value.to_str().ok())
+        .flat_map(|value| value.split(';'))
+        .filter_map(|pair| pair.trim().strip_prefix(FLOW_COOKIE)?.strip_prefix('='))
+        .find_map(|value| provider::find_flow(&state, &organization, value, &given_state))
+        .ok_or(ApiError::Forbidden(
+            "this sign-in has expired, or was started in another browser; sign in again",
+        ))?;
+
+    let session = match parameter(&uri, "code") {
+        Some(code) => provider::finish(&state, &flow, &code).await,
+        None => Err(provider::refusal(&parameter(&uri, "error").unwrap_or_default())),
+    };
+
+    let end_flow = cookie(FLOW_COOKIE, "", "Lax", 0);
+    let Some(cli) = &flow.cli else {
+        let session = match session {
+            Ok(session) => cookie(access::COOKIE, &session.secret, "Strict", SESSION_LIFETIME.as_secs()),
+            // The issuer must not be able to complete a failed sign-in later.
+            Err(error) => return Ok(([(SET_COOKIE, end_flow)], error).into_response()),
+        };
+        // The fragment tells the console that this browser now has a session.
+        return Ok(redirect("/#signed-in", vec![session, end_flow]));
+    };
+
+    let code = session.and_then(|session| {
+        let credential =
+            CliCredential { secret: SecretString::new(session.secret), expires_at: session.token.expires_at };
+        sso::cli_code(&state, &cli.challenge, &credential)
+    });
+    Ok(redirect(&cli_url(cli, code).await, vec![end_flow]))
+}
+
+/// Handles `DELETE /api/v1/session` for a caller who used single sign-on.
+pub(super) async fn sign_out(state: &CoreState, caller: &Caller) -> ApiResult<Response> {
+    provider::sign_out(state, caller).await?;
+    Ok((StatusCode::NO_CONTENT, [(SET_COOKIE, cookie(access::COOKIE, "", "Strict", 0))]).into_response())
+}
+
+#[utoipa::path(post, path = "/api/v1/session/cli-codes", operation_id = "create_cli_code", tag = "session",
+    description = "Starts a second session for `roadstead login --browser`. It ends no later than the caller's can.",
+    request_body = CreateCliCode, responses((status = 201, body = CliCode)))]
+pub(super) async fn create_cli_code(
+    state: State<Arc<CoreState>>,
+    caller: Caller,
+    JsonBody(request): JsonBody<CreateCliCode>,
+) -> ApiResult<(StatusCode, Json<CliCode>)> {
+    if !sso::is_challenge(&request.challenge) {
+        return Err(ApiError::field("/challenge", "must be 43 characters of base64url"));
+    }
+    let session = auth::copy_session(&state, &caller).await?;
+    let session = session
+        .ok_or(ApiError::Forbidden("only a session that began with a password can sign in the CLI"))?;
+    let credential =
+        CliCredential { secret: SecretString::new(session.secret), expires_at: Some(session.expires_at) };
+    Ok((StatusCode::CREATED, Json(CliCode { code: sso::cli_code(&state, &request.challenge, &credential)? })))
+}
+
+#[utoipa::path(post, path = "/api/v1/cli-sign-ins", operation_id = "redeem_cli_code", tag = "session", security(()),
+    request_body = RedeemCliCode, responses((status = 201, body = CliCredential), (status = 401, body = Problem)))]
+pub(super) async fn redeem_cli_code(
+    state: State<Arc<CoreState>>,
+    JsonBody(request): JsonBody<RedeemCliCode>,
+) -> ApiResult<Response> {
+    let credential = sso::redeem_cli_code(&state, &request)?;
+    Ok((StatusCode::CREATED, [(CACHE_CONTROL, "no-store")], Json(credential)).into_response())
+}
+
+fn parameter(uri: &Uri, name: &str) -> Option<String> {
+    form_urlencoded::parse(uri.query()?.as_bytes())
+        .find(|(key, _)| key == name)
+        .map(|(_, value)| value.into_owned())
+}
+
+fn cookie(name: &str, value: &str, same_site: &str, max_age_seconds: u64) -> String {
+    format!("{name}={value}; Path=/; Secure; HttpOnly; SameSite={same_site}; Max-Age={max_age_seconds}")
+}
+
+fn redirect(location: &str, cookies: Vec<String>) -> Response {
+    let headers = [(LOCATION, location), (CACHE_CONTROL, "no-store"), (REFERRER_POLICY, "no-referrer")];
+    let cookies = AppendHeaders(cookies.into_iter().map(|cookie| (SET_COOKIE, cookie)));
+    (StatusCode::SEE_OTHER, headers, cookies).into_response()
+}
+
+/// Returns the loopback URL that gives the CLI its code, or the message that a client would get for the error.
+async fn cli_url(cli: &WaitingCli, code: ApiResult<String>) -> String {
+    let (name, value) = match code {
+        Ok(code) => ("code", code),
+        Err(error) => {
+            let body =
+                axum::body::to_bytes(error.into_response().into_body(), usize::MAX).await.unwrap_or_default();
+            let problem: Value = serde_json::from_slice(&body).unwrap_or_default();
+            ("error", problem["detail"].as_str().unwrap_or("the manager failed").to_owned())
+        }
+    };
+    let value: String = form_urlencoded::byte_serialize(value.as_bytes()).collect();
+    format!("http://127.0.0.1:{}/?state={}&{name}={value}", cli.port, cli.challenge)
+}

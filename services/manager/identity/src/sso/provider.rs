@@ -1,0 +1,418 @@
+//! Single sign-on: an organization's identity provider, and the authorization code flow with PKCE (OpenID Connect Core
+//! 1.0, section 3.1). Start at [`start`].
+//!
+//! The state of a flow is encrypted in the browser's cookie, so any manager can finish it, and anonymous clients
+//! cannot fill the database.
+
+use std::time::Duration;
+
+use base_ids::OrgId;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use fleet_model::sso::{IdentityProvider, SSO_PREFIX};
+use fleet_model::{CreatedToken, SecretString, merge_patch};
+use futures::future::BoxFuture;
+use http::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE};
+use manager_core::encrypted_secret::EncryptedSecret;
+use manager_core::problem::{ApiError, FieldErrors, concurrent_modification};
+use manager_core::time::saturating_add;
+use manager_core::{CoreState, documents, secret};
+use manager_db::{Document, DocumentOwner, PrincipalToken, TokenChange};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use tenant_outbound::CallLimits;
+use tenant_outbound::oidc::{OidcIssuer, TokenClaims};
+use url::{Url, form_urlencoded};
+
+use super::{
+    announce_revocation, challenge_for, decrypt, discover, discover_cached, encrypt, find_organization, issue,
+};
+use crate::IdentityState;
+use crate::auth::Caller;
+
+const NAME: &str = "default";
+const FLOW: &str = "flow";
+const DEFAULT_SCOPES: &str = "openid email profile groups";
+
+/// The time that a person has to sign in at the issuer.
+pub const FLOW_LIFETIME: Duration = Duration::from_secs(15 * 60);
+
+/// A working day. The issuer is not asked again, so a person whom it has disabled keeps access for at most this long.
+pub const SESSION_LIFETIME: Duration = Duration::from_secs(12 * 3600);
+
+/// A response with a thousand group names has some tens of kilobytes.
+const LIMITS: CallLimits = CallLimits { timeout: Duration::from_secs(10), response_bytes: 256 << 10 };
+
+/// Merge patches could otherwise grow the document without limit.
+const MAX_PROVIDER_BYTES: usize = 64 << 10;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct StoredProvider {
+    /// Without the secret.
+    provider: IdentityProvider,
+    secret: Option<EncryptedSecret>,
+}
+
+impl Document for StoredProvider {
+    const KIND: &'static str = manager_db::IDENTITY_PROVIDER_KIND;
+    const MAX_PER_OWNER: i64 = 1;
+}
+
+impl StoredProvider {
+    fn secret(&self, state: &CoreState, organization: OrgId) -> Result<Option<SecretString>, ApiError> {
+        self.secret
+            .as_ref()
+            .map(|secret| secret.decrypt(&state.config.fleet_key, &secret_context(organization)))
+            .transpose()
+    }
+}
+
+/// The loopback listener of a CLI that waits for the result.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct WaitingCli {
+    pub port: u16,
+    pub challenge: String,
+}
+
+/// A sign-in that waits for the issuer's response.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct SignInFlow {
+    organization: OrgId,
+    issuer: String,
+    redirect_uri: String,
+    state: String,
+    nonce: String,
+    verifier: SecretString,
+    pub cli: Option<WaitingCli>,
+}
+
+fn secret_context(organization: OrgId) -> String {
+    format!("identity-provider/{organization}")
+}
+
+async fn load(state: &CoreState, organization: OrgId) -> Result<Option<StoredProvider>, ApiError> {
+    let row = state.db.document::<StoredProvider>(DocumentOwner::Organization(organization), NAME).await?;
+    Ok(row.map(|row| row.value))
+}
+
+/// Returns the organization's identity provider, without its secret.
+pub async fn get(state: &CoreState, organization: OrgId) -> Result<IdentityProvider, ApiError> {
+    Ok(load(state, organization).await?.map(|stored| stored.provider).unwrap_or_default())
+}
+
+/// Applies a merge patch. A change that could take a role from someone ends all sessions from single sign-on.
+///
+/// # Errors
+/// `Fields`, `Contradiction` for a new issuer without the secret, or `Conflict` if a new issuer cannot be used or the
+/// organization requires single sign-on and no admin could use the result. Nothing is stored then.
+pub fn update<'a>(
+    state: &'a CoreState,
+    organization: OrgId,
+    patch: &'a Value,
+) -> BoxFuture<'a, Result<IdentityProvider, ApiError>> {
+    Box::pin(async move {
+        // A merge drops an unknown field whose value is null.
+        let known = serde_json::json!(IdentityProvider::default());
+        let is_unknown = |name: &&String| *name != "secret" && known.get(name.as_str()).is_none();
+        if let Some(name) = patch.as_object().and_then(|members| members.keys().find(is_unknown)) {
+            return Err(ApiError::field(fleet_model::pointer_step(name), "unknown field"));
+        }
+
+        let stored = load(state, organization).await?;
+        let mut before = IdentityProvider::default();
+        if let Some(stored) = &stored {
+            before =
+                IdentityProvider { secret: stored.secret(state, organization)?, ..stored.provider.clone() };
+        }
+
+        // `merge_patch::patched` would take a group that the patch removes for an unknown field.
+        let mut document = serde_json::json!(before);
+        merge_patch::apply(&mut document, patch);
+        let mut provider: IdentityProvider = merge_patch::parse_strictly(&document)?;
+
+        let mut errors = FieldErrors::default();
+        errors.add_nested("", provider.validate());
+        // The number of groups also depends on the stored ones.
+        errors.into_unusable(|field| field == "/group_roles")?;
+        if serde_json::to_vec(&provider).is_ok_and(|json| json.len() > MAX_PROVIDER_BYTES) {
+            return Err(ApiError::Conflict("an identity provider must not exceed 64 KiB".to_owned()));
+        }
+        if provider.issuer.is_some() && provider.client_id.is_none() {
+            return Err(ApiError::Contradiction {
+                field: "/client_id",
+                reason: "an issuer needs a client ID",
+            });
+        }
+
+        // Otherwise, a caller who does not know the stored secret could have it sent to their own server.
+        let has_new_issuer = provider.issuer.is_some() && provider.issuer != before.issuer;
+        if has_new_issuer && before.secret.is_some() && patch.get("secret").is_none() {
+            let reason = "a new issuer needs the client secret again, or null if its client has none";
+            return Err(ApiError::Contradiction { field: "/secret", reason });
+        }
+
+        // Roles can be taken away while the issuer is down.
+        if let Some(issuer) = &provider.issuer
+            && (provider.issuer != before.issuer || provider.ca_pem != before.ca_pem)
+        {
+            let discovered = discover(state, organization, issuer, provider.ca_pem.as_deref()).await;
+            discovered.and_then(|issuer| authorization_endpoint(&issuer)).map_err(ApiError::Conflict)?;
+        }
+
+        let key = &state.config.fleet_key;
+        let context = secret_context(organization);
+        let secret = provider.secret.take().map(|secret| EncryptedSecret::new(key, &context, &secret));
+        let desired = StoredProvider { provider: provider.clone(), secret };
+        let Some(stored) = stored else {
+            documents::create(state, DocumentOwner::Organization(organization), NAME, desired, false).await?;
+            return Ok(provider);
+        };
+
+        let everyone = format!("{SSO_PREFIX}%");
+        let ends_sessions = !provider.keeps_sessions_of(&before);
+        let change = ends_sessions.then(|| TokenChange { principals: &everyone, ..TokenChange::default() });
+        if !state
+            .db
+            .replace_token_basis(organization, (NAME, &stored), Some(&desired), change, state.now())
+            .await?
+        {
+            return Err(concurrent_modification());
+        }
+        if ends_sessions {
+            announce_revocation(state).await;
+        }
+        Ok(provider)
+    })
+}
+
+/// Returns the page to which browsers are sent.
+fn authorization_endpoint(issuer: &OidcIssuer) -> Result<Url, String> {
+    let url = issuer.authorization_endpoint.as_deref().and_then(|text| Url::parse(text).ok());
+    url.filter(|url| url.scheme() == "https" && issuer.token_endpoint.is_some())
+        .ok_or_else(|| format!("the issuer {} has no HTTPS endpoints for signing in people", issuer.issuer))
+}
+
+/// Starts a sign-in at the manager's address `host`. Returns the issuer's page, and the value of the flow's cookie.
+///
+/// # Errors
+/// `NotFound` if the organization has no single sign-on or does not exist, or `Unavailable` if the issuer fails.
+pub fn start<'a>(
+    state: &'a IdentityState,
+    name: &'a str,
+    host: &'a str,
+    cli: Option<WaitingCli>,
+) -> BoxFuture<'a, Result<(Url, String), ApiError>> {
+    Box::pin(async move {
+        let missing = || ApiError::NotFound("organization with single sign-on");
+        let organization = find_organization(state, name).await?.ok_or_else(missing)?;
+        let provider = get(state, organization.id).await?;
+        let (issuer, client_id) = provider.issuer.zip(provider.client_id).ok_or_else(missing)?;
+
+        let discovered = discover_cached(state, organization.id, &issuer, provider.ca_pem.as_deref()).await;
+        let mut url =
+            discovered.and_then(|issuer| authorization_endpoint(&issuer)).map_err(ApiError::Unavailable)?;
+
+        let flow = SignInFlow {
+            organization: organization.id,
+            issuer,
+            redirect_uri: format!("https://{host}/api/v1/sso/{}/callback", organization.name),
+            state: secret::random_hex::<16>(),
+            nonce: secret::random_hex::<16>(),
+            verifier: SecretString::new(secret::random_hex::<32>()),
+            cli,
+        };
+
+        url.query_pairs_mut()
+            .append_pair("response_type", "code")
+            .append_pair("client_id", &client_id)
+            .append_pair("redirect_uri", &flow.redirect_uri)
+            .append_pair("scope", provider.scopes.as_deref().unwrap_or(DEFAULT_SCOPES))
+            .append_pair("state", &flow.state)
+            .append_pair("nonce", &flow.nonce)
+            .append_pair("code_challenge", &challenge_for(flow.verifier.expose()))
+            .append_pair("code_challenge_method", "S256");
+        Ok((url, encrypt(state, &format!("{FLOW}/{}", organization.name), &flow, FLOW_LIFETIME)?))
+    })
+}
+
+/// Returns the flow in `cookie`, if it was started for the organization `name` and has this `state` parameter.
+///
+/// Each organization has its own redirect URI. Otherwise, a hostile issuer could pass the browser on to another
+/// organization's issuer, and would then be sent that issuer's code (RFC 9700, section 4.4).
+pub fn find_flow(state: &CoreState, name: &str, cookie: &str, given_state: &str) -> Option<SignInFlow> {
+    decrypt::<SignInFlow>(state, &format!("{FLOW}/{name}"), cookie).filter(|flow| flow.state == given_state)
+}
+
+/// Redeems the issuer's `code`, and returns the token of the new session.
+///
+/// # Errors
+/// `Forbidden` for a person without a role, `Conflict` if the issuer refuses or responds with invalid data, and
+/// `Unavailable` if it cannot be reached.
+pub fn finish<'a>(
+    state: &'a IdentityState,
+    flow: &'a SignInFlow,
+    code: &'a str,
+) -> BoxFuture<'a, Result<CreatedToken, ApiError>> {
+    Box::pin(async move {
+        let organization = flow.organization;
+        let stored = load(state, organization)
+            .await?
+            .filter(|stored| stored.provider.issuer.as_ref() == Some(&flow.issuer));
+        let stored = stored.ok_or_else(|| {
+            ApiError::Conflict("the identity provider has changed; sign in again".to_owned())
+        })?;
+
+        let claims = fetch_claims(state, &stored, flow, code).await?;
+        let principal = principal_for(&stored.provider, &claims).ok_or_else(|| {
+            invalid("the person's name must have 1 to 255 printable ASCII characters and no spaces")
+        })?;
+
+        let groups: Vec<&str> = match claims.get(groups_claim(&stored.provider)) {
+            Some(Value::Array(groups)) => groups.iter().filter_map(Value::as_str).collect(),
+            other => other.and_then(Value::as_str).into_iter().collect(),
+        };
+        let role = stored.provider.role_for(&groups);
+        if state.db.end_tokens_above(organization, &principal, role, state.now()).await? {
+            announce_revocation(state).await;
+        }
+
+        let token = PrincipalToken {
+            organization,
+            principal: &principal,
+            role: role.ok_or(ApiError::Forbidden(
+                "none of your groups has a role in this organization; ask one of its admins",
+            ))?,
+            description: &format!("Session of {principal}"),
+            federated: true,
+            expires_at: Some(saturating_add(state.now(), SESSION_LIFETIME)),
+        };
+        issue(state, (NAME, &stored), secret::random_hex::<16>(), &token).await
+    })
+}
+
+/// Ends the session of a caller who used single sign-on.
+pub async fn sign_out(state: &CoreState, caller: &Caller) -> Result<(), ApiError> {
+    if let (Some(id), Some((organization, _))) = (caller.token_id(), caller.organizations().first()) {
+        state.db.end_federated_session(organization.id, id, state.now()).await?;
+        announce_revocation(state).await;
+    }
+    Ok(())
+}
+
+fn groups_claim(provider: &IdentityProvider) -> &str {
+    provider.groups_claim.as_deref().unwrap_or("groups")
+}
+
+fn username_claim(provider: &IdentityProvider) -> &str {
+    provider.username_claim.as_deref().unwrap_or("email")
+}
+
+fn principal_for(provider: &IdentityProvider, claims: &TokenClaims) -> Option<String> {
+    let claim = username_claim(provider);
+    let text = |name: &str| claims.get(name).and_then(Value::as_str);
+    // Some issuers send this flag as a string.
+    let is_unverified = claims.get("email_verified").is_some_and(|flag| *flag != true && *flag != "true");
+    let name = match text(claim) {
+        Some(address) if claim == "email" && !is_unverified => address.to_ascii_lowercase(),
+        Some(name) if claim != "email" => name.to_owned(),
+        _ => text("sub")?.to_owned(),
+    };
+    let is_valid = (1..=255).contains(&name.len()) && name.bytes().all(|byte| byte.is_ascii_graphic());
+    is_valid.then(|| format!("{SSO_PREFIX}{name}"))
+}
+
+fn invalid(reason: impl std::fmt::Display) -> ApiError {
+    ApiError::Conflict(format!("the issuer's response is not valid: {reason}"))
+}
+
+/// Returns the verified claims of the ID token, completed with those of the user info endpoint.
+async fn fetch_claims(
+    state: &IdentityState,
+    stored: &StoredProvider,
+    flow: &SignInFlow,
+    code: &str,
+) -> Result<TokenClaims, ApiError> {
+    let provider = &stored.provider;
+    let organization = flow.organization;
+    let client_id = provider.client_id.clone().unwrap_or_default();
+    let ca_pem = provider.ca_pem.as_deref();
+    let issuer =
+        discover_cached(state, organization, &flow.issuer, ca_pem).await.map_err(ApiError::Unavailable)?;
+
+    let encode = |text: &str| form_urlencoded::byte_serialize(text.as_bytes()).collect::<String>();
+    let mut form = format!(
+        "grant_type=authorization_code&code={}&redirect_uri={}&code_verifier={}",
+        encode(code),
+        encode(&flow.redirect_uri),
+        flow.verifier.expose()
+    );
+
+    let mut request = http::Request::post(issuer.token_endpoint.as_deref().unwrap_or_default())
+        .header(CONTENT_TYPE, "application/x-www-form-urlencoded");
+    match stored.secret(state, organization)? {
+        Some(secret) => {
+            let credentials = STANDARD.encode(format!("{}:{}", encode(&client_id), encode(secret.expose())));
+            request = request.header(AUTHORIZATION, format!("Basic {credentials}"));
+        }
+        None => form.push_str(&format!("&client_id={}", encode(&client_id))),
+    }
+
+    let tokens = call(state, organization, ca_pem, request, form).await?;
+    let text = |name: &str| tokens.get(name).and_then(Value::as_str);
+    let id_token = text("id_token").ok_or_else(|| invalid("it has no ID token"))?;
+    let mut claims = issuer
+        .verify(id_token, std::slice::from_ref(&client_id), state.now().as_second())
+        .map_err(invalid)?;
+    if claims.get("nonce").is_none_or(|nonce| *nonce != flow.nonce) {
+        return Err(invalid("the ID token belongs to another sign-in"));
+    }
+    if claims.get("azp").is_some_and(|party| *party != client_id)
+        || !claims.get("sub").is_some_and(Value::is_string)
+    {
+        return Err(invalid("the ID token is for another client, or has no subject"));
+    }
+
+    let is_complete =
+        claims.contains_key(groups_claim(provider)) && claims.contains_key(username_claim(provider));
+    if !is_complete && let (Some(url), Some(access_token)) = (&issuer.userinfo_endpoint, text("access_token"))
+    {
+        let request =
+            http::Request::get(url.as_str()).header(AUTHORIZATION, format!("Bearer {access_token}"));
+        let mut user_info = call(state, organization, ca_pem, request, String::new()).await?;
+        if user_info.get("sub") != claims.get("sub") {
+            return Err(invalid("the user info is about another person"));
+        }
+        user_info.extend(claims);
+        claims = user_info;
+    }
+    Ok(claims)
+}
+
+/// Sends a request to one of the issuer's endpoints, and returns the JSON object in its response.
+async fn call(
+    state: &IdentityState,
+    organization: OrgId,
+    ca_pem: Option<&str>,
+    request: http::request::Builder,
+    body: String,
+) -> Result<TokenClaims, ApiError> {
+    let request = request.header(ACCEPT, "application/json").body(Bytes::from(body)).map_err(invalid)?;
+    let _permit = state.issuer_calls.calls.acquire(organization).await;
+    let outbound = state.egress.for_organization(organization);
+    let response = tenant_outbound::fetch(&*outbound, request, ca_pem, LIMITS).await;
+    let response =
+        response.map_err(|error| ApiError::Unavailable(format!("failed to call the issuer: {error}")))?;
+    let object = base_json::from_slice::<TokenClaims>(response.body()).ok();
+    if !response.status().is_success() {
+        let code = object.as_ref().and_then(|object| object.get("error")?.as_str());
+        return Err(refusal(code.unwrap_or(response.status().as_str())));
+    }
+    object.ok_or_else(|| invalid("it is not a JSON object"))
+}
+
+/// Returns the error for an issuer's error code, such as `invalid_client`.
+pub fn refusal(code: &str) -> ApiError {
+    let code: String = code.chars().filter(|c| c.is_ascii_alphanumeric() || *c == '_').take(40).collect();
+    ApiError::Conflict(format!("the issuer refused the sign-in with the error {code}"))
+}

@@ -1,0 +1,49 @@
+//! Deletes the clusters whose time to live has ended.
+//!
+//! This is an ordinary deletion, so deletion protection prevents it, and the cluster can be recovered. Its machines
+//! cannot, so it waits for the brake and for a confirmed clock.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use fleet_model::Cluster;
+use manager_db::DbError;
+
+use crate::LifecycleState;
+use crate::deletion::{self, DeletionRequest};
+
+/// Interval between checks. Each searches the specifications of all clusters in the database.
+const CHECK_INTERVAL: Duration = Duration::from_secs(15);
+
+fn has_expired(state: &LifecycleState, cluster: &Cluster) -> bool {
+    !state.settings().is_brake_applied()
+        && cluster.scheduled_deletion().is_some_and(|due| state.time.has_ended(cluster.created_at, due))
+}
+
+/// Never returns. Run it under a lease.
+pub(crate) async fn run(state: Arc<LifecycleState>) {
+    loop {
+        tokio::time::sleep(CHECK_INTERVAL).await;
+        if let Err(error) = delete_expired(&state).await {
+            tracing::warn!(error = %base_error::chain(&error), "failed to list clusters with a time to live");
+        }
+    }
+}
+
+/// Starts deleting each cluster whose time to live has ended.
+pub async fn delete_expired(state: &Arc<LifecycleState>) -> Result<(), DbError> {
+    for listed in state.db.clusters_with_time_to_live().await? {
+        let id = listed.id;
+        // An admin may have extended the time while earlier clusters were deleted.
+        if !has_expired(state, &listed)
+            || !state.db.cluster_row(id).await?.is_some_and(|row| has_expired(state, &row.cluster))
+        {
+            continue;
+        }
+        match deletion::delete(state, id, DeletionRequest::Delete).await {
+            Ok(_) => tracing::info!(tenant = %id, "the time to live has ended; deleting the cluster"),
+            Err(reason) => tracing::warn!(tenant = %id, ?reason, "failed to delete cluster; will retry"),
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,154 @@
+//! Tests of the REST API's conventions: entity tags, filters, webhooks and the status of a cluster.
+
+use bytes::Bytes;
+use fleet_model::OperationKind;
+use futures::future::join_all;
+use manager_db::OperationProgress;
+use manager_events::webhooks;
+use manager_lifecycle::workflows;
+use serde_json::{Value, json};
+use tenant_outbound::testing::TlsServer;
+
+use super::Harness;
+
+scenarios!(
+    a_tag_allows_one_change,
+    lists_are_filtered_and_unknown_parameters_refused,
+    a_webhook_gets_signed_events_until_it_confirms_them,
+);
+
+const ORG: &str = "/api/v1/organizations/red";
+const DEMO: &str = "/api/v1/organizations/red/clusters/demo";
+
+async fn a_tag_allows_one_change(harness: &Harness) {
+    let red = harness.organization("red").await;
+    harness.cluster(red.id, "demo").await;
+    let operator = &harness.operator_token().await;
+    let read = harness.send(operator, "GET", DEMO, None).await.expect_status(200);
+    let tag = read.header("etag").unwrap();
+    let attempts = (0..4).map(|number| async move {
+        let patch = json!({"labels": {"writer": format!("w{number}")}}).to_string();
+        harness.send_with(operator, "PATCH", DEMO, Some(patch), &[("if-match", tag)]).await
+    });
+    let mut responses = join_all(attempts).await;
+    responses.sort_by_key(|response| response.status);
+    assert_eq!(
+        responses.iter().map(|response| response.status.as_u16()).collect::<Vec<_>>(),
+        [200, 412, 412, 412]
+    );
+    let current = harness.send(operator, "GET", DEMO, None).await;
+    assert_eq!(current.header("etag"), responses[0].header("etag"));
+
+    let hibernate = format!("{DEMO}/hibernate");
+    let weak = format!("W/{}", current.header("etag").unwrap());
+    for (method, path, tag, expected) in [
+        ("DELETE", DEMO, tag, 412),
+        ("POST", hibernate.as_str(), tag, 412),
+        ("PATCH", DEMO, weak.as_str(), 412),
+        ("PATCH", DEMO, "*", 200),
+    ] {
+        let response =
+            harness.send_with(operator, method, path, Some("{}".to_owned()), &[("if-match", tag)]).await;
+        assert_eq!(response.status.as_u16(), expected, "{method} {path} {tag}: {response:?}");
+    }
+
+    let db = &harness.manager.state.db;
+    let now = harness.now();
+    let hour = jiff::SignedDuration::from_hours(1);
+    for (holder, time, expected) in
+        [("a", now, true), ("b", now, false), ("c", now + hour, true), ("d", now, true)]
+    {
+        assert_eq!(db.try_lock_resource("lock", holder, time).await.unwrap(), expected, "{holder}");
+    }
+}
+
+async fn lists_are_filtered_and_unknown_parameters_refused(harness: &Harness) {
+    let red = harness.organization("red").await;
+    let operator = harness.operator_token().await;
+    for (name, labels) in [("a", json!({})), ("b", json!({"team": "web"})), ("c", json!({"team": "shop"}))] {
+        harness.cluster(red.id, name).await;
+        let path = format!("{ORG}/clusters/{name}");
+        harness.send(&operator, "PATCH", &path, Some(json!({"labels": labels}))).await.expect_status(200);
+    }
+
+    for (query, expected) in [
+        ("name=b", Some("b")),
+        ("label_selector=team", Some("bc")),
+        ("label_selector=!team", Some("a")),
+        ("label_selector=team,team!=web", Some("c")),
+        ("label_selector=team=shop&limit=1", Some("c")),
+        ("label_selector=team&limit=1&continue=b", Some("c")),
+        ("label_selector=team=a=b", None),
+        ("labels=team", None),
+    ] {
+        let response = harness.send(&operator, "GET", &format!("{ORG}/clusters?{query}"), None).await;
+        let items = response.expect_status(if expected.is_some() { 200 } else { 400 }).body["items"].take();
+        let names = items
+            .as_array()
+            .map(|all| all.iter().filter_map(|item| item["name"].as_str()).collect::<String>());
+        assert_eq!(names.as_deref(), expected, "{query}");
+    }
+
+    harness
+        .send(&operator, "DELETE", &format!("{ORG}/clusters/a?dry_run=true"), None)
+        .await
+        .expect_status(400);
+
+    let status = harness
+        .send(&operator, "GET", &format!("{ORG}/clusters/a/status"), None)
+        .await
+        .expect_status(200)
+        .body;
+    assert_eq!(status["conditions"][2], json!({"type": "NodesReady", "status": "Unknown", "message": ""}));
+}
+
+async fn a_webhook_gets_signed_events_until_it_confirms_them(harness: &Harness) {
+    let state = &harness.manager.state;
+    let red = harness.organization("red").await;
+    let id = harness.cluster(red.id, "demo").await;
+    let (sender, mut received) = tokio::sync::mpsc::channel(16);
+    let server = TlsServer::start(&["127.0.0.1"], move |request| {
+        let status = if request.uri().path() == "/good" { 204 } else { 500 };
+        let _ = sender.try_send(request);
+        http::Response::builder().status(status).body(Bytes::new()).unwrap()
+    })
+    .await;
+    let operator = harness.operator_token().await;
+    let hooks = format!("{ORG}/webhooks");
+    let request = |url: &str| {
+        Some(json!({"name": "w", "url": url, "ca_pem": server.ca_pem, "events": ["operation.succeeded"]}))
+    };
+    harness.send(&operator, "GET", &format!("{hooks}/%00"), None).await.expect_status(404);
+    harness.send(&operator, "POST", &hooks, request("http://example.com/")).await.expect_status(400);
+    harness.send(&operator, "POST", &hooks, request("https://169.254.169.254/")).await.expect_status(422);
+    // This is 127.0.0.2, which the harness does not allow.
+    harness.send(&operator, "POST", &hooks, request("https://2130706434/")).await.expect_status(422);
+    let created =
+        harness.send(&operator, "POST", &hooks, request(&format!("https://{}/bad", server.address))).await;
+    let secret = created.expect_status(201).text("secret");
+    let hook = format!("{hooks}/w");
+
+    let cluster = state.db.cluster_row(id).await.unwrap().unwrap().cluster;
+    let operation = base_ids::OperationId::generate();
+    workflows::start(state, red.id, &cluster, operation, OperationKind::Unknown, &json!({})).await.unwrap();
+    state.db.update_operation(operation, &OperationProgress::done("done"), harness.now()).await.unwrap();
+    let refused = received.recv().await.unwrap();
+    let shown = loop {
+        let shown = harness.send(&operator, "GET", &hook, None).await.body;
+        if shown["delivery"]["error"].is_string() {
+            break shown;
+        }
+    };
+    assert!(shown["delivery"]["pending"] == 1 && shown.get("secret").is_none(), "{shown}");
+
+    let patch = json!({"url": format!("https://{}/good", server.address)});
+    harness.send(&operator, "PATCH", &hook, Some(patch)).await.expect_status(200);
+    harness.advance(10);
+    let confirmed = received.recv().await.unwrap();
+    assert_eq!((confirmed.uri().path(), confirmed.body()), ("/good", refused.body()));
+    let header = |name: &str| confirmed.headers()[name].to_str().unwrap().to_owned();
+    let body = std::str::from_utf8(confirmed.body()).unwrap();
+    let signature = webhooks::sign(&secret, &header("webhook-id"), &header("webhook-timestamp"), body);
+    assert_eq!(header("webhook-signature"), signature);
+    assert_eq!(serde_json::from_str::<Value>(body).unwrap()["data"]["id"], operation.to_string());
+}
