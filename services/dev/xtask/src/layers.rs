@@ -1,13 +1,15 @@
-//! Checks the allowed dependencies between planes (`docs/architecture.md`), and that the CLI needs no server code.
+//! Checks the dependencies between planes (`services/README.md`), and that the CLI and the node need no server code.
 
 use anyhow::{Context, Result, bail};
-use cargo_metadata::{DependencyKind, MetadataCommand};
+use cargo_metadata::DependencyKind;
+use cargo_metadata::camino::Utf8Path;
 
 use crate::command::{cargo, output};
+use crate::workspace;
 
-/// The planes that each plane may depend on, in addition to itself.
+/// Each plane or package, with the planes and packages that it may depend on in addition to its own plane.
+/// `services/README.md` gives the reasons.
 const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
-    ("base", &[]),
     ("api", &["base"]),
     ("store", &["base"]),
     ("tenant", &["store", "api", "base"]),
@@ -15,77 +17,69 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("cloud", &["api", "base"]),
     ("fleet", &["cloud", "api", "base"]),
     ("cell", &["fleet", "cloud", "tenant", "store", "api", "base"]),
-    ("manager", &["fleet", "cloud", "api", "base"]),
-    ("client", &["api", "base"]),
-    ("cluster-api", &["client", "base"]),
-    ("terraform", &["client", "base"]),
+    ("manager", &["fleet", "cloud", "tenant-outbound", "api", "base"]),
+    // Clients use only the REST API. They know its types and the signatures of its downloads.
+    ("client", &["fleet-model", "fleet-release", "api", "base"]),
+    ("cluster-api", &["client", "fleet-model", "base"]),
+    ("terraform", &["client", "fleet-model", "base"]),
     ("host", &["client", "manager", "cell", "fleet", "node", "cloud", "api", "base"]),
     ("run", &["host", "client", "manager", "cell", "fleet", "node", "cloud", "api", "base"]),
     ("dev", &["client", "fleet", "node", "cloud", "tenant", "store", "api", "base"]),
-    ("tests", &["dev", "client", "fleet", "api", "base"]),
-];
-
-/// Packages that connect planes, with the extra planes that they may depend on.
-const BRIDGE_PACKAGES: &[(&str, &[&str])] = &[
-    // It runs one control plane without a cell.
+    ("tests", &["dev", "client", "fleet", "cloud-interface", "api", "base"]),
     ("roadstead-envtest", &["tenant", "store"]),
-    // Its machines are local nodes.
     ("cloud-local", &["node"]),
+    ("cloud-autoscaler", &["tenant-client"]),
+    ("cloud-controllers", &["tenant-client"]),
 ];
 
-/// Individual dependencies that are allowed as exceptions, each with its reason.
-const EXCEPTIONS: &[(&str, &str)] = &[
-    // Only for the API trait. The cloud loops watch and write through it, as other controllers do.
-    ("cloud-autoscaler", "tenant-client"),
-    ("cloud-controllers", "tenant-client"),
-    // A test calls a provider as a compromised cell would.
-    ("end-to-end", "cloud-interface"),
-    // The URLs that tenants give to the manager obey the same egress rules as their webhooks.
-    ("manager-server", "tenant-outbound"),
-    ("manager-core", "tenant-outbound"),
-    ("manager-events", "tenant-outbound"),
-    ("manager-identity", "tenant-outbound"),
-    ("manager-lifecycle", "tenant-outbound"),
+/// Programs that tenants download, with the packages that they must not depend on, even indirectly.
+const FORBIDDEN_IN_PROGRAMS: &[(&str, &[&str])] = &[
+    // Only servers need these, or they work only on Linux. The CLI must also compile for macOS.
+    (
+        crate::clients::CLI,
+        &[
+            "axum",
+            "k8s-openapi",
+            "nix",
+            "object_store",
+            "openraft",
+            "rtnetlink",
+            "sd-notify",
+            "sqlx",
+            "tonic",
+        ],
+    ),
+    // The manager, the gateway and the cell each depend on at least one of these.
+    ("roadstead-node", &["fleet-rpc", "object_store", "openraft", "sqlx"]),
 ];
-
-/// The CLI that tenants download, which must also compile for macOS and stay small.
-const CLIENT_PACKAGE: &str = crate::clients::CLI;
-
-/// Libraries that only servers need, or that work only on Linux. The manager, the cell and the node all depend on some.
-const SERVER_LIBRARIES: &[&str] =
-    &["axum", "k8s-openapi", "nix", "object_store", "openraft", "rtnetlink", "sd-notify", "sqlx", "tonic"];
 
 pub fn check() -> Result<()> {
     check_planes()?;
-    check_client()
+    FORBIDDEN_IN_PROGRAMS.iter().try_for_each(|(program, forbidden)| check_program(program, forbidden))
 }
 
-fn check_client() -> Result<()> {
-    let arguments = ["tree", "--edges=normal", "--prefix=none", "--package", CLIENT_PACKAGE];
-    let tree = output(cargo().args(arguments))?;
+fn check_program(program: &str, forbidden: &[&str]) -> Result<()> {
+    let tree = output(cargo().args(["tree", "--edges=normal", "--prefix=none", "--package", program]))?;
     let mut dependencies = tree.lines().filter_map(|line| line.split(' ').next());
-    if let Some(library) = dependencies.find(|name| SERVER_LIBRARIES.contains(name)) {
+    if let Some(library) = dependencies.find(|name| forbidden.contains(name)) {
         bail!(
-            "{CLIENT_PACKAGE} must not depend on {library}; `cargo tree -p {CLIENT_PACKAGE} -e normal -i {library}` shows why it does"
+            "{program} must not depend on {library}; `cargo tree -p {program} -e normal -i {library}` shows why it does"
         );
     }
     Ok(())
 }
 
 fn check_planes() -> Result<()> {
-    let metadata = MetadataCommand::new().exec().context("cargo metadata failed")?;
-    let root = metadata.workspace_root.as_std_path();
-    let plane_of = |manifest: &std::path::Path| -> Option<String> {
-        let relative = manifest.strip_prefix(root).ok()?;
-        let mut parts = relative.iter().map(|part| part.to_string_lossy().into_owned());
-        let first = parts.next()?;
-        if first == "services" { parts.next() } else { Some(first) }
+    let metadata = workspace()?;
+    let plane_of = |path: &Utf8Path| -> Result<String> {
+        let plane = path.strip_prefix(&metadata.workspace_root)?.iter().find(|part| *part != "services");
+        plane.map(str::to_owned).with_context(|| format!("{path} is in no plane"))
     };
 
     let mut violations = Vec::new();
     let packages = metadata.workspace_packages();
     for package in &packages {
-        let Some(plane) = plane_of(package.manifest_path.as_std_path()) else { continue };
+        let plane = plane_of(&package.manifest_path)?;
         for dependency in &package.dependencies {
             // Dev-dependencies may cross planes, but shipped code may not.
             if dependency.kind == DependencyKind::Development && plane != "tests" {
@@ -93,10 +87,8 @@ fn check_planes() -> Result<()> {
             }
 
             let Some(path) = &dependency.path else { continue };
-            let Some(used_plane) = plane_of(&path.as_std_path().join("Cargo.toml")) else { continue };
-            if !is_allowed(&package.name, &plane, &used_plane)
-                && !EXCEPTIONS.contains(&(package.name.as_str(), dependency.name.as_str()))
-            {
+            let used_plane = plane_of(path)?;
+            if !is_allowed(&package.name, &plane, &dependency.name, &used_plane) {
                 violations
                     .push(format!("{} ({plane}) uses {} ({used_plane})", package.name, dependency.name));
             }
@@ -110,11 +102,10 @@ fn check_planes() -> Result<()> {
     Ok(())
 }
 
-fn is_allowed(package: &str, plane: &str, used_plane: &str) -> bool {
-    let in_table = |table: &[(&str, &[&str])], name: &str| {
-        table.iter().any(|(entry_name, uses)| *entry_name == name && uses.contains(&used_plane))
-    };
-    plane == used_plane || in_table(ALLOWED_DEPENDENCIES, plane) || in_table(BRIDGE_PACKAGES, package)
+fn is_allowed(package: &str, plane: &str, used_package: &str, used_plane: &str) -> bool {
+    let mut rules = ALLOWED_DEPENDENCIES.iter().filter(|(user, _)| [package, plane].contains(user));
+    plane == used_plane
+        || rules.any(|(_, allowed)| allowed.contains(&used_package) || allowed.contains(&used_plane))
 }
 
 #[cfg(test)]
@@ -123,19 +114,27 @@ mod tests {
 
     #[test]
     fn dependencies_point_to_lower_planes() {
-        for (package, plane, used_plane, expected) in [
-            ("store-raft", "store", "base", true),
-            ("store-raft", "store", "store", true),
-            ("store-raft", "store", "api", false),
-            ("node-kubelet", "node", "tenant", false),
-            ("manager-server", "fleet", "store", false),
-            ("cell-server", "fleet", "store", true),
-            ("roadstead", "run", "node", true),
-            ("api-kinds", "api", "dev", false),
-            ("terraform-provider-roadstead", "terraform", "fleet", true),
-            ("terraform-provider-roadstead", "terraform", "tenant", false),
+        let plane_of = |package: &'static str| package.split('-').next().unwrap();
+        for (package, used, expected) in [
+            ("store-raft", "base-ids", true),
+            ("store-raft", "store-log", true),
+            ("store-raft", "api-kinds", false),
+            ("base-net", "api-kinds", false),
+            ("node-kubelet", "tenant-client", false),
+            ("cloud-controllers", "tenant-client", true),
+            ("cloud-controllers", "tenant-registry", false),
+            ("cell-server", "store-raft", true),
+            ("manager-server", "store-raft", false),
+            ("manager-server", "cell-server", false),
+            ("api-kinds", "dev-testkit", false),
+            ("client-cli", "fleet-model", true),
+            ("client-cli", "fleet-rpc", false),
+            ("client-cli", "manager-db", false),
+            ("terraform-provider-roadstead", "client-rest", true),
+            ("terraform-provider-roadstead", "fleet-member", false),
         ] {
-            assert_eq!(is_allowed(package, plane, used_plane), expected, "{package} -> {used_plane}");
+            let actual = is_allowed(package, plane_of(package), used, plane_of(used));
+            assert_eq!(actual, expected, "{package} -> {used}");
         }
     }
 }
