@@ -23,7 +23,6 @@ mod kubectl;
 mod layers;
 mod licenses;
 mod lint;
-mod lint_wrapper;
 mod machine;
 mod nextest;
 mod openstack;
@@ -145,9 +144,7 @@ enum XtaskCommand {
 }
 
 fn main() -> ExitCode {
-    let result =
-        if lint_wrapper::is_enabled() { lint_wrapper::run() } else { execute(XtaskArgs::parse().task) };
-    match result {
+    match execute(XtaskArgs::parse().task) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("xtask: {error:#}");
