@@ -23,6 +23,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_yaml::Value;
 
+pub use host_installer::{default_data_dir, default_path};
 pub use manager::{BackupSection, ClientsSection, DatabaseSection, MailSection, ManagerFile};
 pub use member::{
     AllowPathsSection, CellFile, GatewayFile, LocalBackupSection, MemberSettings, ProviderEntry,
@@ -87,14 +88,6 @@ pub fn source_address(destination: SocketAddr) -> std::io::Result<IpAddr> {
     let socket = UdpSocket::bind(if destination.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" })?;
     socket.connect(destination)?;
     Ok(socket.local_addr()?.ip())
-}
-
-pub fn default_path(role: FleetRole) -> PathBuf {
-    PathBuf::from(format!("/etc/roadstead/{role}.yaml"))
-}
-
-pub fn default_data_dir(role: FleetRole) -> PathBuf {
-    PathBuf::from(format!("/var/lib/roadstead-{role}"))
 }
 
 /// Returns the admin port of a role on this machine: from its default configuration file, or else the default port.
@@ -176,14 +169,6 @@ pub fn to_yaml(file: &impl Serialize) -> Result<String> {
     let mut value = serde_yaml::to_value(file)?;
     remove_unset(&mut value);
     Ok(serde_yaml::to_string(&value)?)
-}
-
-/// Removes a file. A missing file is not an error.
-pub fn remove_if_present(path: &Path) -> Result<()> {
-    match std::fs::remove_file(path) {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
-        removed => removed.with_context(|| format!("cannot remove {}", path.display())),
-    }
 }
 
 /// Makes each path that is set start at `directory`, unless it is absolute.

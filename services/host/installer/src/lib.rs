@@ -16,9 +16,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, bail, ensure};
+use base_files::remove_if_present;
 use fleet_model::fleet::FleetRole;
-use host_config::remove_if_present;
-use host_config::{default_data_dir, default_path};
 use nix::unistd::User;
 
 /// The group of all roles' users. It lets them enter `/etc/roadstead`, and must not own secrets.
@@ -45,6 +44,14 @@ const HIDDEN_DIRECTORIES: [&str; 5] = ["/home", "/root", "/run/user", "/tmp", "/
 /// The names, or their beginnings, that `join` and `fleet init` create in a data directory.
 const OWN_FILES: [&str; 7] =
     ["member", "lock", "identity.json", "fleet.key", "fleet-ca.", "admin.", "manager."];
+
+pub fn default_path(role: FleetRole) -> PathBuf {
+    PathBuf::from(format!("/etc/roadstead/{role}.yaml"))
+}
+
+pub fn default_data_dir(role: FleetRole) -> PathBuf {
+    PathBuf::from(format!("/var/lib/roadstead-{role}"))
+}
 
 /// Identifies a service on this machine.
 #[derive(Debug, Clone, Copy)]

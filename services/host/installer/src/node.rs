@@ -66,9 +66,9 @@ pub fn prepare(data_dir: &Path) -> Result<()> {
 }
 
 /// Installs this binary and the unit, and starts the node that has joined in `data_dir`. Returns a line to print.
-pub fn start(data_dir: &Path) -> Result<String> {
+pub fn start(config: &Path, data_dir: &Path) -> Result<String> {
     let binary = crate::install_binary()?;
-    crate::write_public(&unit_file(), &unit_text(&binary, data_dir))?;
+    crate::write_public(&unit_file(), &unit_text(&binary, config, data_dir))?;
     for arguments in [&["daemon-reload"][..], &["enable", UNIT], &["restart", UNIT]] {
         run(Command::new("systemctl").args(arguments))?;
     }
@@ -89,9 +89,8 @@ fn unit_file() -> std::path::PathBuf {
     Path::new(crate::LOCAL_UNIT_DIRECTORY).join(UNIT)
 }
 
-fn unit_text(binary: &Path, data_dir: &Path) -> String {
+fn unit_text(binary: &Path, config: &Path, data_dir: &Path) -> String {
     let binary = binary.display();
-    let config = data_dir.join(node_agent::CONFIG_FILE);
     let data_dir = data_dir.display();
     format!(
         "[Unit]

@@ -74,11 +74,11 @@ async fn node(command: NodeCommand) -> Result<()> {
                 join.agent_release_key.as_deref(),
             )?;
 
+            let path = config.data_dir.join(node_agent::CONFIG_FILE);
             if join.install {
-                let started = node_service::start(&config.data_dir)?;
+                let started = node_service::start(&path, &config.data_dir)?;
                 return Ok(writeln!(std::io::stdout(), "node {} has joined; {started}", config.name)?);
             }
-            let path = config.data_dir.join(node_agent::CONFIG_FILE);
             (config, path, true)
         }
         NodeCommand::Dataplane => {

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use anyhow::Result;
 use base_clock::SystemClock;
-use base_files::{DiskProbe, write_private};
+use base_files::{DiskProbe, remove_if_present, write_private};
 use base_net::tasks::TaskGroup;
 use fleet_model::fleet::FleetRole;
-use host_config::{ManagerFile, remove_if_present};
+use host_config::ManagerFile;
 use manager_server::Manager;
 
 use super::process::ServiceProcess;

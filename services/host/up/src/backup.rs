@@ -11,7 +11,6 @@ use client_cli::args::BackupArgs;
 use client_cli::layout::DataDirLayout;
 use client_cli::output::print_stderr;
 use fleet_pki::FleetKey;
-use host_config::remove_if_present;
 use host_config::{BackupSection, LocalBackupSection, TimeSpan};
 use host_setup::init::check_backup_store;
 
@@ -85,7 +84,7 @@ fn is_copy_of(layout: &DataDirLayout, original: &DataDirLayout) -> bool {
 async fn resolve_object_store(options: &BackupArgs, layout: &DataDirLayout) -> Result<Option<BackupSection>> {
     let file = layout.root().join("backup-store.yaml");
     if options.backup_dir.is_some() {
-        return remove_if_present(&file).map(|()| None);
+        return base_files::remove_if_present(&file).map(|()| None);
     }
 
     let saved: Option<BackupSection> = read_text(&file)?
