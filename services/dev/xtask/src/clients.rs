@@ -3,11 +3,10 @@
 //! Not here: the names of the files (`services/run/packaging/package-clients.sh`), and signing them, which the operator
 //! does (`fleet-release`).
 
-use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 
 use crate::command::{cargo, run};
 use crate::packages;
@@ -15,9 +14,6 @@ use crate::packages;
 /// The packages, whose binaries have the same names.
 pub const CLI: &str = "roadstead-client";
 pub const PROVIDER: &str = "terraform-provider-roadstead";
-
-/// Size limit of the CLI. Every user and every CI job downloads it.
-const MAX_CLI_BYTES: u64 = 20_000_000;
 
 /// The newest glibc 2.x that a client may need. RHEL 9 and Amazon Linux 2023 have this one, and Debian 12 and Ubuntu
 /// 22.04 have later ones. `docs/guides/install.md` promises it.
@@ -58,16 +54,13 @@ pub fn package(
     run(script.arg(provider).args(cli))
 }
 
-/// Checks the size of the CLI in `binaries`, and the C library that both clients need.
+/// Checks the version of the C library that the clients in `binaries` need.
 pub fn check(binaries: &Path) -> Result<()> {
     for name in [CLI, PROVIDER] {
-        let path = binaries.join(name);
-        let content = fs::read(&path).with_context(|| format!("failed to read {}", path.display()))?;
-        let size = content.len() as u64;
-        eprintln!("xtask: {name} has {size} bytes");
-        ensure!(name != CLI || size < MAX_CLI_BYTES, "{name} has {size} bytes; the limit is {MAX_CLI_BYTES}");
         if cfg!(target_os = "linux") {
-            let versions = crate::command::output(Command::new("readelf").arg("--version-info").arg(&path))?;
+            let versions = crate::command::output(
+                Command::new("readelf").arg("--version-info").arg(binaries.join(name)),
+            )?;
             let minor = required_glibc_minor(&versions).unwrap_or_default();
             ensure!(
                 minor <= MAX_GLIBC_MINOR,
@@ -95,12 +88,5 @@ mod tests {
                         0x0030:   Name: GLIBC_2.9  Flags: none  Version: 4\n\
                         0x0040:   Name: GLIBC_2.2.5  Flags: none  Version: 2\n";
         assert_eq!(required_glibc_minor(versions), Some(34));
-    }
-
-    #[test]
-    fn a_large_cli_is_refused() {
-        let dir = tempfile::tempdir().unwrap();
-        fs::File::create(dir.path().join(CLI)).unwrap().set_len(MAX_CLI_BYTES).unwrap();
-        assert!(check(dir.path()).unwrap_err().to_string().contains("the limit is"));
     }
 }

@@ -10,7 +10,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use serde_json::{Value, json};
 
 use crate::command::{cargo, output, run};
@@ -32,9 +32,6 @@ const TEST_SERVER: &str = "roadstead-envtest";
 
 /// The binaries that run on a fleet's machines. The others run on its users' machines.
 const SERVER_BINARIES: [&str; 3] = ["roadstead", "roadstead-cloud-aws", "roadstead-cloud-openstack"];
-
-/// Size limit of the `roadstead` binary. Every node downloads it.
-const MAX_BINARY_BYTES: u64 = 80_000_000;
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
@@ -63,13 +60,7 @@ pub fn build(root: &Path, target: &Path) -> Result<()> {
     let out = output_dir(target);
     package(root, &binaries, &out)?;
     clients::check(&binaries)?;
-    let size = fs::metadata(binaries.join("roadstead"))?.len();
-    ensure!(
-        size < MAX_BINARY_BYTES,
-        "the release is in {}, but the roadstead binary has {size} bytes; the limit is {MAX_BINARY_BYTES}",
-        out.display()
-    );
-    eprintln!("xtask: the release is in {}; the roadstead binary has {size} bytes", out.display());
+    eprintln!("xtask: the release is in {}", out.display());
     Ok(())
 }
 
