@@ -49,7 +49,14 @@ export async function runArea(plan) {
       await row(page, "Clusters", "demo").waitFor();
     };
     const steps = plan({
-      browser, watched, page, expectResponse, url, directory, kubectl, kubectlWith,
+      browser,
+      watched,
+      page,
+      expectResponse,
+      url,
+      directory,
+      kubectl,
+      kubectlWith,
       /** Opens a path below the cluster `demo`. */
       open: (path) => page.goto(`${url}/o/demo/clusters/demo${path}`),
       /** Applies objects to `demo` with kubectl. */
@@ -66,7 +73,11 @@ export async function runArea(plan) {
         await page.setViewportSize(WIDE);
       },
       /** Checks accessibility and overflow: narrow in the dark theme, and wide in the light one. */
-      checkPage: (name) => checkLayouts(page, screenshot, name, [[NARROW, "dark"], [WIDE, "light"]]),
+      checkPage: (name) =>
+        checkLayouts(page, screenshot, name, [
+          [NARROW, "dark"],
+          [WIDE, "light"],
+        ]),
     });
     return [["the operator signs in", signIn], ...steps];
   });

@@ -22,7 +22,17 @@ function trustingHome() {
   const database = join(home, ".pki/nssdb");
   mkdirSync(database, { recursive: true });
   execFileSync("certutil", ["-d", `sql:${database}`, "-N", "--empty-password"]);
-  execFileSync("certutil", ["-d", `sql:${database}`, "-A", "-n", "fleet", "-t", "C,,", "-i", process.env.NODE_EXTRA_CA_CERTS]);
+  execFileSync("certutil", [
+    "-d",
+    `sql:${database}`,
+    "-A",
+    "-n",
+    "fleet",
+    "-t",
+    "C,,",
+    "-i",
+    process.env.NODE_EXTRA_CA_CERTS,
+  ]);
   return home;
 }
 
@@ -94,9 +104,12 @@ async function finishAnimations(page) {
     // The end of one transition can start another, but a page that never rests must not block the test.
     for (let round = 0; round < 5; round += 1) {
       await new Promise((resolve) => requestAnimationFrame(() => requestAnimationFrame(resolve)));
-      const running = document.getAnimations().filter(
-        (animation) => animation.playState === "running" && Number.isFinite(animation.effect.getComputedTiming().endTime),
-      );
+      const running = document
+        .getAnimations()
+        .filter(
+          (animation) =>
+            animation.playState === "running" && Number.isFinite(animation.effect.getComputedTiming().endTime),
+        );
       if (running.length === 0) return;
       running.forEach((animation) => animation.finish());
     }
@@ -111,7 +124,12 @@ export async function accessibilityViolations(page) {
   if (!(await page.evaluate(() => "axe" in globalThis))) await page.evaluate(AXE);
   const results = await page.evaluate(() =>
     // Base UI's focus guards pass focus on immediately, so users never land on them.
-    globalThis.axe.run({ exclude: ["[data-base-ui-focus-guard]"] }, { runOnly: ["wcag2a", "wcag2aa", "wcag21a", "wcag21aa", "wcag22aa"], resultTypes: ["violations"] }),
+    globalThis.axe.run(
+      { exclude: ["[data-base-ui-focus-guard]"] },
+      { runOnly: ["wcag2a", "wcag2aa", "wcag21a", "wcag21aa", "wcag22aa"], resultTypes: ["violations"] },
+    ),
   );
-  return results.violations.map(({ id, nodes }) => `${id}: ${nodes.map((node) => node.html.slice(0, 160)).join(" | ")}`);
+  return results.violations.map(
+    ({ id, nodes }) => `${id}: ${nodes.map((node) => node.html.slice(0, 160)).join(" | ")}`,
+  );
 }

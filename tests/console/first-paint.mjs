@@ -15,7 +15,9 @@ let transferred = 0;
 let clusterListBytes;
 const transfers = (page) =>
   page.evaluate(() =>
-    [...performance.getEntriesByType("navigation"), ...performance.getEntriesByType("resource")].map(({ name, transferSize }) => ({ name, transferSize })),
+    [...performance.getEntriesByType("navigation"), ...performance.getEntriesByType("resource")].map(
+      ({ name, transferSize }) => ({ name, transferSize }),
+    ),
   );
 const totalBytes = (entries) => entries.reduce((sum, { transferSize }) => sum + transferSize, 0);
 try {
@@ -49,7 +51,10 @@ try {
     await page.keyboard.press("Enter");
     await row(page, "Clusters", "demo").waitFor();
     const entries = await transfers(page);
-    assert.deepEqual(entries.filter(({ name }) => /\/(Editor|Terminal|Chart)-/.test(name)), []);
+    assert.deepEqual(
+      entries.filter(({ name }) => /\/(Editor|Terminal|Chart)-/.test(name)),
+      [],
+    );
     clusterListBytes = totalBytes(entries);
   }
 } finally {
@@ -57,4 +62,11 @@ try {
 }
 paints.sort((a, b) => a - b);
 const median = paints[Math.floor(paints.length / 2)];
-console.log(JSON.stringify({ first_paint_ms: Math.round(median), slowest_ms: Math.round(paints.at(-1)), transferred_bytes: transferred, cluster_list_bytes: clusterListBytes }));
+console.log(
+  JSON.stringify({
+    first_paint_ms: Math.round(median),
+    slowest_ms: Math.round(paints.at(-1)),
+    transferred_bytes: transferred,
+    cluster_list_bytes: clusterListBytes,
+  }),
+);

@@ -26,6 +26,9 @@ server.on("request", async (request, response) => {
   const { params } = await provider.interactionDetails(request, response);
   const grant = new provider.Grant({ accountId: "1001", clientId: params.client_id });
   grant.addOIDCScope(params.scope);
-  await provider.interactionFinished(request, response, { login: { accountId: "1001" }, consent: { grantId: await grant.save() } });
+  await provider.interactionFinished(request, response, {
+    login: { accountId: "1001" },
+    consent: { grantId: await grant.save() },
+  });
 });
 console.log(url);

@@ -12,8 +12,15 @@ export const IMAGE = "roadstead.local/demo:1";
 /** Returns a function that calls the REST API with the session of a browser context, and fails on an error. */
 export const apiOf = (context) => async (method, path, data) => {
   const { url } = settings();
-  const headers = { origin: url, ...(data && { "content-type": method === "PATCH" ? "application/merge-patch+json" : "application/json" }) };
-  const response = await context.request.fetch(`${url}/api/v1${path}`, { method, headers, data: data && JSON.stringify(data) });
+  const headers = {
+    origin: url,
+    ...(data && { "content-type": method === "PATCH" ? "application/merge-patch+json" : "application/json" }),
+  };
+  const response = await context.request.fetch(`${url}/api/v1${path}`, {
+    method,
+    headers,
+    data: data && JSON.stringify(data),
+  });
   const text = await response.text();
   assert(response.ok(), `${method} ${path}: ${response.status()} ${text}`);
   return text && JSON.parse(text);
@@ -32,13 +39,18 @@ export async function join({ browser, watched }, api, org, name, role) {
   const member = await api("POST", `/organizations/${org}/members`, { email, role });
   const invitation = member.invitation ?? mailedInvitation(member.invitation_folder, email);
   const guest = await request.newContext({ extraHTTPHeaders: { origin: url } });
-  const accepted = await guest.post(`${url}/api/v1/invitations/accept`, { data: { invitation, name, password: PASSWORD } });
+  const accepted = await guest.post(`${url}/api/v1/invitations/accept`, {
+    data: { invitation, name, password: PASSWORD },
+  });
   assert(accepted.ok(), await accepted.text());
 
   const { cookies } = await guest.storageState();
   await guest.dispose();
   const origins = [{ origin: url, localStorage: [{ name: "roadstead-signed-in", value: "yes" }] }];
-  const person = await watchedPage(browser, { storageState: { cookies, origins }, viewport: { width: 1360, height: 860 } });
+  const person = await watchedPage(browser, {
+    storageState: { cookies, origins },
+    viewport: { width: 1360, height: 860 },
+  });
   watched.push(person);
   return person;
 }
@@ -49,12 +61,31 @@ export function shopObjects() {
   const labels = { app: "shop" };
   const containers = [{ name: "app", image: IMAGE, resources: { requests: { cpu: "100m", memory: "32Mi" } } }];
   const template = { metadata: { labels }, spec: { containers, terminationGracePeriodSeconds: 1 } };
-  const jobTemplate = { spec: { template: { spec: { restartPolicy: "Never", containers: [{ name: "report", image: IMAGE, command: ["true"] }] } } } };
+  const jobTemplate = {
+    spec: {
+      template: { spec: { restartPolicy: "Never", containers: [{ name: "report", image: IMAGE, command: ["true"] }] } },
+    },
+  };
   return [
     { apiVersion: "v1", kind: "Namespace", metadata: { name: "web" } },
-    { apiVersion: "apps/v1", kind: "Deployment", metadata: metadata("shop"), spec: { replicas: 1, selector: { matchLabels: labels }, template } },
-    { apiVersion: "v1", kind: "Service", metadata: metadata("shop"), spec: { selector: labels, ports: [{ port: 8080 }] } },
-    { apiVersion: "batch/v1", kind: "CronJob", metadata: metadata("report"), spec: { schedule: "0 3 29 2 *", jobTemplate } },
+    {
+      apiVersion: "apps/v1",
+      kind: "Deployment",
+      metadata: metadata("shop"),
+      spec: { replicas: 1, selector: { matchLabels: labels }, template },
+    },
+    {
+      apiVersion: "v1",
+      kind: "Service",
+      metadata: metadata("shop"),
+      spec: { selector: labels, ports: [{ port: 8080 }] },
+    },
+    {
+      apiVersion: "batch/v1",
+      kind: "CronJob",
+      metadata: metadata("report"),
+      spec: { schedule: "0 3 29 2 *", jobTemplate },
+    },
     { apiVersion: "v1", kind: "ConfigMap", metadata: metadata("prices"), data: { tea: "3" } },
     { apiVersion: "v1", kind: "Secret", metadata: metadata("login"), stringData: { password: "tiger" } },
   ];

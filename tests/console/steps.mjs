@@ -47,10 +47,15 @@ export async function runSteps(plan) {
       try {
         await step();
         // Check after every step, so that a failure names the step and comes with a screenshot.
-        assert.deepEqual(watched.flatMap((one) => one.errors), [], "the browser reported errors");
+        assert.deepEqual(
+          watched.flatMap((one) => one.errors),
+          [],
+          "the browser reported errors",
+        );
       } catch (error) {
         const pages = watched.map(({ page }) => page).filter((page) => !page.isClosed());
-        for (const [index, page] of pages.entries()) await page.screenshot({ path: join(screenshotDir, `failed-${index + 1}.png`) }).catch(() => {});
+        for (const [index, page] of pages.entries())
+          await page.screenshot({ path: join(screenshotDir, `failed-${index + 1}.png`) }).catch(() => {});
         error.message = `${name}: ${error.message}\nat ${pages.map((page) => page.url()).join(", ")}`;
         throw error;
       }
@@ -66,7 +71,8 @@ export const button = (page, name) => page.getByRole("button", { name, exact: tr
 export const link = (page, name) => page.getByRole("link", { name, exact: true });
 export const card = (page, title) => page.getByRole("region", { name: title, exact: true });
 // Matches only form controls, so that a toast or dialog with a similar name is never selected.
-export const field = (page, label) => page.getByLabel(label, { exact: true }).and(page.locator("input, select, textarea"));
+export const field = (page, label) =>
+  page.getByLabel(label, { exact: true }).and(page.locator("input, select, textarea"));
 export const checkbox = (page, name) => page.getByRole("checkbox", { name, exact: true });
 export const toggle = (page, name) => page.getByRole("switch", { name, exact: true });
 export const radio = (page, text) => page.getByRole("radio", { name: new RegExp(`^${text} `) });
@@ -87,7 +93,10 @@ export async function choose(page, label, text) {
   if (isPicker) await page.keyboard.insertText(text);
   const escaped = text.replace(/[.*+?^${}()|[\]\\]/g, "\\$&");
   const list = page.getByRole("listbox", { name: label, exact: true });
-  await list.getByRole("option", { name: new RegExp(`^${escaped}( |$)`) }).first().click();
+  await list
+    .getByRole("option", { name: new RegExp(`^${escaped}( |$)`) })
+    .first()
+    .click();
   await list.waitFor({ state: "hidden" });
 }
 

@@ -82,7 +82,10 @@ async function createAndList() {
   const status = await refused(409, core.createNamespacedConfigMap({ namespace, body: configMap("c0") }));
   assert.equal(status.reason, "AlreadyExists");
   const odd = await core.listNamespacedConfigMap({ namespace, labelSelector: "odd=1" });
-  assert.deepEqual(odd.items.map((item) => item.metadata.name), ["c1", "c3"]);
+  assert.deepEqual(
+    odd.items.map((item) => item.metadata.name),
+    ["c1", "c3"],
+  );
   const names = [];
   let token;
   do {
@@ -98,14 +101,27 @@ async function createAndList() {
 async function watchAndResume() {
   const start = (await core.listNamespacedConfigMap({ namespace })).metadata.resourceVersion;
   await core.createNamespacedConfigMap({ namespace, body: configMap("seen", { a: "1" }) });
-  await objects.patch(configMap("seen", { a: "2" }), undefined, undefined, undefined, undefined, k8s.PatchStrategy.MergePatch);
+  await objects.patch(
+    configMap("seen", { a: "2" }),
+    undefined,
+    undefined,
+    undefined,
+    undefined,
+    k8s.PatchStrategy.MergePatch,
+  );
   await core.deleteNamespacedConfigMap({ namespace, name: "seen" });
   const found = await events(MAPS, { resourceVersion: start }, 3);
-  assert.deepEqual(found.map((event) => event.type), ["ADDED", "MODIFIED", "DELETED"]);
+  assert.deepEqual(
+    found.map((event) => event.type),
+    ["ADDED", "MODIFIED", "DELETED"],
+  );
   assert.deepEqual(found[1].object.data, { a: "2" });
   // A watch from a later resource version does not repeat earlier events.
   const rest = await events(MAPS, { resourceVersion: found[0].object.metadata.resourceVersion }, 2);
-  assert.deepEqual(rest.map((event) => event.type), ["MODIFIED", "DELETED"]);
+  assert.deepEqual(
+    rest.map((event) => event.type),
+    ["MODIFIED", "DELETED"],
+  );
 }
 
 async function bookmarks() {
@@ -143,7 +159,14 @@ async function informer() {
   try {
     await core.createNamespacedConfigMap({ namespace, body: configMap("cached", { a: "1" }) });
     await heard("add cached 1");
-    await objects.patch(configMap("cached", { a: "2" }), undefined, undefined, undefined, undefined, k8s.PatchStrategy.MergePatch);
+    await objects.patch(
+      configMap("cached", { a: "2" }),
+      undefined,
+      undefined,
+      undefined,
+      undefined,
+      k8s.PatchStrategy.MergePatch,
+    );
     await heard("update cached 2");
     await core.deleteNamespacedConfigMap({ namespace, name: "cached" });
     await heard("delete cached 2");
@@ -172,7 +195,10 @@ async function patches() {
     metadata: { name: "two", namespace },
     spec: { template: { spec: { containers } } },
   });
-  const body = two([{ name: "one", image: "one:1" }, { name: "two", image: "two:1" }]);
+  const body = two([
+    { name: "one", image: "one:1" },
+    { name: "two", image: "two:1" },
+  ]);
   Object.assign(body.spec, { replicas: 0, selector });
   body.spec.template.metadata = { labels: selector.matchLabels };
   await apps.createNamespacedDeployment({ namespace, body });
@@ -201,7 +227,10 @@ async function serverSideApply() {
   assert.deepEqual((await apply("bob", { a: "2" }, true)).data, { a: "2", b: "1" });
   const rest = await apply("ann", undefined);
   assert.deepEqual(rest.data, { a: "2" });
-  assert.deepEqual(rest.metadata.managedFields.map((entry) => entry.manager), ["bob"]);
+  assert.deepEqual(
+    rest.metadata.managedFields.map((entry) => entry.manager),
+    ["bob"],
+  );
 }
 
 async function customObjects() {
@@ -209,7 +238,10 @@ async function customObjects() {
   const schema = {
     type: "object",
     properties: {
-      spec: { type: "object", properties: { size: { type: "integer", minimum: 1 }, colour: { type: "string", _default: "red" } } },
+      spec: {
+        type: "object",
+        properties: { size: { type: "integer", minimum: 1 }, colour: { type: "string", _default: "red" } },
+      },
       status: { type: "object", properties: { ready: { type: "boolean" } } },
     },
   };
@@ -221,7 +253,15 @@ async function customObjects() {
         group,
         scope: "Namespaced",
         names: { kind: "Widget", plural },
-        versions: [{ name: version, served: true, storage: true, schema: { openAPIV3Schema: schema }, subresources: { status: {} } }],
+        versions: [
+          {
+            name: version,
+            served: true,
+            storage: true,
+            schema: { openAPIV3Schema: schema },
+            subresources: { status: {} },
+          },
+        ],
       },
     },
   });
@@ -233,10 +273,18 @@ async function customObjects() {
     await new Promise((resolve) => setTimeout(resolve, 50));
   }
   const where = { group, version, namespace, plural };
-  const widget = (size) => ({ apiVersion: `${group}/${version}`, kind: "Widget", metadata: { name: "w", namespace }, spec: { size } });
+  const widget = (size) => ({
+    apiVersion: `${group}/${version}`,
+    kind: "Widget",
+    metadata: { name: "w", namespace },
+    spec: { size },
+  });
   const made = await custom.createNamespacedCustomObject({ ...where, body: widget(3) });
   assert.deepEqual(made.spec, { size: 3, colour: "red" });
-  const status = await refused(422, objects.patch(widget(0), undefined, undefined, undefined, undefined, k8s.PatchStrategy.MergePatch));
+  const status = await refused(
+    422,
+    objects.patch(widget(0), undefined, undefined, undefined, undefined, k8s.PatchStrategy.MergePatch),
+  );
   assert.equal(status.details.causes[0].field, "spec.size");
   const applied = await objects.patch(widget(4), undefined, undefined, "ann", true, k8s.PatchStrategy.ServerSideApply);
   assert.equal(applied.spec.size, 4);
@@ -253,7 +301,10 @@ async function customObjects() {
  */
 async function leaderElection() {
   const name = "election";
-  const free = await leases.createNamespacedLease({ namespace, body: { metadata: { name }, spec: { leaseDurationSeconds: 60 } } });
+  const free = await leases.createNamespacedLease({
+    namespace,
+    body: { metadata: { name }, spec: { leaseDurationSeconds: 60 } },
+  });
   const read = () => leases.readNamespacedLease({ namespace, name });
   let writes = 0;
   const write = async (lease, holderIdentity) => {
@@ -267,7 +318,9 @@ async function leaderElection() {
       const { holderIdentity } = lease.spec;
       if (stop.aborted && holderIdentity !== identity) return;
       if (!holderIdentity || holderIdentity === identity) {
-        await write(lease, stop.aborted ? undefined : identity).catch((error) => assert.equal(error.code, 409, error.message));
+        await write(lease, stop.aborted ? undefined : identity).catch((error) =>
+          assert.equal(error.code, 409, error.message),
+        );
       }
       await pause(20);
     }
@@ -277,20 +330,32 @@ async function leaderElection() {
   };
   const [first, second] = [new AbortController(), new AbortController()];
   const elections = [run("first", first.signal)];
-  await within(until((spec) => spec.holderIdentity === "first"), "a leader");
+  await within(
+    until((spec) => spec.holderIdentity === "first"),
+    "a leader",
+  );
   assert.equal((await refused(409, write(free, "late"))).reason, "Conflict");
   elections.push(run("second", second.signal));
   const { renewTime } = (await read()).spec;
-  await within(until((spec) => spec.renewTime > renewTime), "a renewal");
+  await within(
+    until((spec) => spec.renewTime > renewTime),
+    "a renewal",
+  );
   first.abort();
-  await within(until((spec) => spec.holderIdentity === "second"), "another leader");
+  await within(
+    until((spec) => spec.holderIdentity === "second"),
+    "another leader",
+  );
   second.abort();
   await within(Promise.all(elections), "the end");
   // The Lease was never taken from an active holder.
   const path = `/apis/coordination.k8s.io/v1/namespaces/${NAMESPACE}/leases`;
   const seen = await events(path, { resourceVersion: free.metadata.resourceVersion }, writes);
   const holders = seen.map((event) => event.object.spec.holderIdentity);
-  assert.deepEqual(holders.filter((holder, at) => at === 0 || holder !== holders[at - 1]), ["first", undefined, "second", undefined]);
+  assert.deepEqual(
+    holders.filter((holder, at) => at === 0 || holder !== holders[at - 1]),
+    ["first", undefined, "second", undefined],
+  );
 }
 
 async function execute(pod) {
@@ -302,7 +367,17 @@ async function execute(pod) {
   err.on("data", (bytes) => (said.err += bytes));
   const ended = new Promise((resolve, reject) => {
     new k8s.Exec(config)
-      .exec(metadata.namespace, pod, container, ["sh", "-c", "read line; echo $line; echo err >&2; exit 3"], out, err, input, false, resolve)
+      .exec(
+        metadata.namespace,
+        pod,
+        container,
+        ["sh", "-c", "read line; echo $line; echo err >&2; exit 3"],
+        out,
+        err,
+        input,
+        false,
+        resolve,
+      )
       .then(() => input.write("hello\n"), reject);
   });
   const status = await within(ended, "exec");
@@ -315,7 +390,16 @@ async function execute(pod) {
   assert.equal(String(line).trim(), "ready");
 }
 
-const steps = { createAndList, watchAndResume, bookmarks, informer, patches, serverSideApply, customObjects, leaderElection };
+const steps = {
+  createAndList,
+  watchAndResume,
+  bookmarks,
+  informer,
+  patches,
+  serverSideApply,
+  customObjects,
+  leaderElection,
+};
 steps.execute = () => execute(process.argv[2]);
 await core.createNamespace({ body: { metadata: { name: NAMESPACE } } });
 // A controller adds this ConfigMap. Its event must not arrive among those that a step expects.

@@ -17,5 +17,7 @@ const types = await compile({ type: "object", $defs: document.components.schemas
   bannerComment: "// Generated from docs/reference/openapi.json by `npm run generate`. Do not edit.",
 });
 mkdirSync(output, { recursive: true });
-const operations = Object.values(document.paths).flatMap((methods) => Object.values(methods).map((one) => JSON.stringify(one.operationId)));
+const operations = Object.values(document.paths).flatMap((methods) =>
+  Object.values(methods).map((one) => JSON.stringify(one.operationId)),
+);
 writeFileSync(new URL("schemas.ts", output), `${types}\nexport type OperationId = ${operations.join(" | ")};\n`);

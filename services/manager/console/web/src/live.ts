@@ -42,12 +42,16 @@ export function groupBy<T, K>(values: readonly T[], key: (value: T) => K): Map<K
 }
 
 // Names are ASCII, and `localeCompare` is much slower.
-const sortByName = <T extends { name: string }>(values: T[]) => values.sort((a, b) => (a.name < b.name ? -1 : Number(a.name > b.name)));
+const sortByName = <T extends { name: string }>(values: T[]) =>
+  values.sort((a, b) => (a.name < b.name ? -1 : Number(a.name > b.name)));
 
 export const byName = cached(sortByName<Cluster>);
 const poolsByCluster = cached((pools: NodePool[]) => groupBy(sortByName(pools), (pool) => pool.cluster));
 const operationsByCluster = cached((operations: Operation[]) =>
-  groupBy(operations.sort((a, b) => b.created_at.localeCompare(a.created_at)), (operation) => operation.cluster),
+  groupBy(
+    operations.sort((a, b) => b.created_at.localeCompare(a.created_at)),
+    (operation) => operation.cluster,
+  ),
 );
 
 /** Finds a cluster by name or ID. URLs use the name; the ID still works after a rename. */

@@ -20,7 +20,9 @@ whenSignedOut(() => {
   }
 });
 
-whenUnconfirmed((message) => showWarningToast("Not confirmed by all replicas", `${message.charAt(0).toUpperCase()}${message.slice(1)}.`));
+whenUnconfirmed((message) =>
+  showWarningToast("Not confirmed by all replicas", `${message.charAt(0).toUpperCase()}${message.slice(1)}.`),
+);
 
 const root = document.getElementById("root");
 if (!root) throw new Error("index.html has no root element");

@@ -46,11 +46,19 @@ const signIn = createRoute({
   component: SignIn,
 });
 
-const accept = createRoute({ getParentRoute: () => root, path: "/accept", component: lazyRouteComponent(() => import("./pages/auth/Accept"), "Accept") });
+const accept = createRoute({
+  getParentRoute: () => root,
+  path: "/accept",
+  component: lazyRouteComponent(() => import("./pages/auth/Accept"), "Accept"),
+});
 
 const emailLinkPages = () => import("./pages/auth/EmailLinks");
 
-const signUp = createRoute({ getParentRoute: () => root, path: "/sign-up", component: lazyRouteComponent(emailLinkPages, "SignUp") });
+const signUp = createRoute({
+  getParentRoute: () => root,
+  path: "/sign-up",
+  component: lazyRouteComponent(emailLinkPages, "SignUp"),
+});
 
 const resetPassword = createRoute({
   getParentRoute: () => root,
@@ -60,8 +68,16 @@ const resetPassword = createRoute({
 
 const ssoPages = () => import("./pages/auth/SingleSignOn");
 
-const singleSignOn = createRoute({ getParentRoute: () => root, path: "/sso", component: lazyRouteComponent(ssoPages, "SingleSignOn") });
-const cliSignIn = createRoute({ getParentRoute: () => root, path: "/cli-sign-in", component: lazyRouteComponent(ssoPages, "CliSignIn") });
+const singleSignOn = createRoute({
+  getParentRoute: () => root,
+  path: "/sso",
+  component: lazyRouteComponent(ssoPages, "SingleSignOn"),
+});
+const cliSignIn = createRoute({
+  getParentRoute: () => root,
+  path: "/cli-sign-in",
+  component: lazyRouteComponent(ssoPages, "CliSignIn"),
+});
 
 const app = createRoute({
   getParentRoute: () => root,
@@ -83,31 +99,67 @@ const home = createRoute({
   beforeLoad: async ({ context }) => {
     // An operator has no memberships but can access every organization.
     const first =
-      context.identity.memberships[0]?.organization ??
-      (await queryClient.ensureQueryData(organizationsQuery))[0]?.name;
+      context.identity.memberships[0]?.organization ?? (await queryClient.ensureQueryData(organizationsQuery))[0]?.name;
     if (first) throw redirect({ to: "/o/$org", params: { org: first }, replace: true });
-    if (context.identity.operator) throw redirect({ to: "/admin/$", params: { _splat: "organizations" }, replace: true });
+    if (context.identity.operator)
+      throw redirect({ to: "/admin/$", params: { _splat: "organizations" }, replace: true });
   },
   component: lazyRouteComponent(signedInPages, "NoOrganization"),
 });
 
 export const organizationsQuery = { queryKey: ["organizations"], queryFn: calls.organizations };
 
-const admin = createRoute({ getParentRoute: () => app, path: "/admin/$", component: lazyRouteComponent(signedInPages, "AdminArea") });
-const account = createRoute({ getParentRoute: () => app, path: "/account/$", component: lazyRouteComponent(signedInPages, "AccountArea") });
-const help = createRoute({ getParentRoute: () => app, path: "/help", component: lazyRouteComponent(() => import("./pages/Help"), "Help") });
+const admin = createRoute({
+  getParentRoute: () => app,
+  path: "/admin/$",
+  component: lazyRouteComponent(signedInPages, "AdminArea"),
+});
+const account = createRoute({
+  getParentRoute: () => app,
+  path: "/account/$",
+  component: lazyRouteComponent(signedInPages, "AccountArea"),
+});
+const help = createRoute({
+  getParentRoute: () => app,
+  path: "/help",
+  component: lazyRouteComponent(() => import("./pages/Help"), "Help"),
+});
 
-const organization = createRoute({ getParentRoute: () => app, path: "/o/$org", component: lazyRouteComponent(signedInPages, "OrganizationLayout") });
-const organizationIndex = createRoute({ getParentRoute: () => organization, path: "/", component: lazyRouteComponent(signedInPages, "OrganizationIndex") });
-const organizationTab = createRoute({ getParentRoute: () => organization, path: "/$tab", component: lazyRouteComponent(signedInPages, "OrganizationArea") });
+const organization = createRoute({
+  getParentRoute: () => app,
+  path: "/o/$org",
+  component: lazyRouteComponent(signedInPages, "OrganizationLayout"),
+});
+const organizationIndex = createRoute({
+  getParentRoute: () => organization,
+  path: "/",
+  component: lazyRouteComponent(signedInPages, "OrganizationIndex"),
+});
+const organizationTab = createRoute({
+  getParentRoute: () => organization,
+  path: "/$tab",
+  component: lazyRouteComponent(signedInPages, "OrganizationArea"),
+});
 
 const clusterPages = () => import("./pages/cluster");
 
-const cluster = createRoute({ getParentRoute: () => organization, path: "/clusters/$cluster", component: lazyRouteComponent(clusterPages, "ClusterLayout") });
+const cluster = createRoute({
+  getParentRoute: () => organization,
+  path: "/clusters/$cluster",
+  component: lazyRouteComponent(clusterPages, "ClusterLayout"),
+});
 const overview = createRoute({ getParentRoute: () => cluster, path: "/" });
 const clusterTab = createRoute({ getParentRoute: () => cluster, path: "/$tab" });
-const pool = createRoute({ getParentRoute: () => cluster, path: "/pools/$pool", component: lazyRouteComponent(() => import("./pages/nodes/Pool"), "Pool") });
-const resourceList = createRoute({ getParentRoute: () => cluster, path: "/resources/$resource", component: lazyRouteComponent(clusterPages, "ResourceList") });
+const pool = createRoute({
+  getParentRoute: () => cluster,
+  path: "/pools/$pool",
+  component: lazyRouteComponent(() => import("./pages/nodes/Pool"), "Pool"),
+});
+const resourceList = createRoute({
+  getParentRoute: () => cluster,
+  path: "/resources/$resource",
+  component: lazyRouteComponent(clusterPages, "ResourceList"),
+});
 
 const object = createRoute({
   getParentRoute: () => cluster,

@@ -8,7 +8,11 @@ afterEach(() => {
 
 // An attempt is `cluster point status [minute]`. Each key is reported as the index of the first attempt that used it.
 test.each([
-  ["reuses its idempotency key until it succeeds", ["a 1 504", "a 1 409", "a 1 429", "a 1 200", "a 1 200"], [0, 0, 0, 0, 4]],
+  [
+    "reuses its idempotency key until it succeeds",
+    ["a 1 504", "a 1 409", "a 1 429", "a 1 200", "a 1 200"],
+    [0, 0, 0, 0, 4],
+  ],
   ["uses a different key for another point or cluster", ["a 1 504", "a 2 409", "b 1 200", "a 1 200"], [0, 1, 2, 0]],
   ["gets a new key after another restore succeeds", ["a 1 504", "a 2 200", "a 1 200"], [0, 1, 2]],
   ["gets a new key after the retry window", ["a 1 504", "a 1 504 8", "a 1 504 16", "a 1 200 30"], [0, 0, 0, 3]],

@@ -130,8 +130,7 @@ export const createCluster = (o: string, body: CreateCluster) =>
   request<Cluster>(`${org(o)}/clusters`, { method: "POST", body });
 export const changeCluster = (o: string, c: string, body: UpdateCluster) =>
   request<Cluster>(cluster(o, c), { method: "PATCH", body });
-export const deleteCluster = (o: string, c: string) =>
-  request<Operation>(cluster(o, c), { method: "DELETE" });
+export const deleteCluster = (o: string, c: string) => request<Operation>(cluster(o, c), { method: "DELETE" });
 export const wakeCluster = (o: string, c: string) => request<Cluster>(`${cluster(o, c)}/wake`, { method: "POST" });
 export const hibernateCluster = (o: string, c: string, reason: string) =>
   request<Cluster>(`${cluster(o, c)}/hibernate`, { method: "POST", body: { reason } });
@@ -191,12 +190,9 @@ const preview = (o: string, c: string, how: "restore" | "undelete" | "fork", fie
 export const previewRestore = (o: string, c: string, body: RestoreCluster) => preview(o, c, "restore", { ...body });
 export const previewUndelete = (o: string, c: string, body: Undelete) => preview(o, c, "undelete", { ...body });
 export const previewFork = (o: string, c: string, point: string) => preview(o, c, "fork", { point });
-export const restore = (o: string, c: string, body: RestoreCluster) =>
-  requestRestore(cluster(o, c), "restore", body);
-export const undelete = (o: string, c: string, body: Undelete) =>
-  requestRestore(cluster(o, c), "undelete", body);
-export const fork = (o: string, body: CreateFork) =>
-  request<Fork>(`${org(o)}/forks`, { method: "POST", body });
+export const restore = (o: string, c: string, body: RestoreCluster) => requestRestore(cluster(o, c), "restore", body);
+export const undelete = (o: string, c: string, body: Undelete) => requestRestore(cluster(o, c), "undelete", body);
+export const fork = (o: string, body: CreateFork) => request<Fork>(`${org(o)}/forks`, { method: "POST", body });
 
 export const createNodePool = (o: string, c: string, body: CreateNodePool) =>
   request<NodePool>(`${cluster(o, c)}/nodepools`, { method: "POST", body });
@@ -205,7 +201,13 @@ export const changeNodePool = (o: string, c: string, pool: string, body: UpdateN
 export const deleteNodePool = (o: string, c: string, pool: string) =>
   request<Operation>(`${cluster(o, c)}/nodepools/${seg(pool)}`, { method: "DELETE" });
 /** A removal lowers the size of a fixed-size pool. */
-export const actOnMachine = (o: string, c: string, pool: string, machine: string, action: "remove" | "replace" | "reboot") =>
+export const actOnMachine = (
+  o: string,
+  c: string,
+  pool: string,
+  machine: string,
+  action: "remove" | "replace" | "reboot",
+) =>
   request<Operation>(`${cluster(o, c)}/nodepools/${seg(pool)}/machines/${seg(machine)}/${action}`, {
     method: "POST",
     ...(action === "remove" && { body: { decrement_size: true } }),
@@ -225,23 +227,29 @@ export const createEnrollmentToken = (body: CreateEnrollmentToken) =>
 export const deleteEnrollmentToken = (id: string) => request<void>(`/fleet/tokens/${seg(id)}`, { method: "DELETE" });
 export const shards = () => all<ShardInfo>("/fleet/shards");
 export const organizationShard = (o: string) => request<OrganizationShard>(`${org(o)}/shard`);
-export const moveOrganization = (o: string, shard: string) => request<OrganizationShard>(`${org(o)}/move`, { method: "POST", body: { shard } });
+export const moveOrganization = (o: string, shard: string) =>
+  request<OrganizationShard>(`${org(o)}/move`, { method: "POST", body: { shard } });
 export const fleetKey = () => request<FleetKeyStatus>("/fleet/key");
 export const fleetCa = () => request<FleetCa>("/fleet/ca");
 export const rotateFleetCa = (currentHash: string) =>
   request<FleetCa>("/fleet/ca/rotate", { method: "POST", body: { ca_hash: currentHash } });
-export const usage = (o: string, c: string, signal?: AbortSignal) => request<ClusterUsage>(`${cluster(o, c)}/usage`, signal && { signal });
+export const usage = (o: string, c: string, signal?: AbortSignal) =>
+  request<ClusterUsage>(`${cluster(o, c)}/usage`, signal && { signal });
 export const setMemoryBudget = (o: string, c: string, mib: number) =>
   request<StorageStatus>(`${cluster(o, c)}/storage`, { method: "PATCH", body: { quota_memory_mib: mib } });
-export const releaseCluster = (o: string, c: string) => request<Cluster>(`${cluster(o, c)}/release`, { method: "POST" });
+export const releaseCluster = (o: string, c: string) =>
+  request<Cluster>(`${cluster(o, c)}/release`, { method: "POST" });
 export const placement = (o: string, c: string) => request<ClusterPlacement>(`${cluster(o, c)}/placement`);
 export const rebalanceStatus = () => request<RebalanceStatus>("/fleet/rebalance");
 export const pauseRebalancing = (paused: boolean) =>
   request<RebalanceStatus>("/fleet/rebalance", { method: "PATCH", body: { paused } });
-export const chooseDisk = (member: string, disk: string) => request<void>(`/fleet/members/${seg(member)}/choose-disk`, { method: "POST", body: { disk } });
-export const acceptClusterState = (o: string, c: string) => request<Cluster>(`${cluster(o, c)}/accept-state`, { method: "POST" });
+export const chooseDisk = (member: string, disk: string) =>
+  request<void>(`/fleet/members/${seg(member)}/choose-disk`, { method: "POST", body: { disk } });
+export const acceptClusterState = (o: string, c: string) =>
+  request<Cluster>(`${cluster(o, c)}/accept-state`, { method: "POST" });
 export const applyBrake = (reason: string) => request<unknown>("/fleet/brake", { method: "POST", body: { reason } });
 export const releaseBrake = () => request<void>("/fleet/brake", { method: "DELETE" });
-export const confirmClock = () => request<unknown>("/fleet/confirm-clock", { method: "POST", body: { now: new Date().toISOString() } });
+export const confirmClock = () =>
+  request<unknown>("/fleet/confirm-clock", { method: "POST", body: { now: new Date().toISOString() } });
 export const finalizeUpgrade = () => request<FleetFormat>("/fleet/finalize", { method: "POST" });
 export const recoveryStatus = () => request<RecoveryStatus>("/fleet/recovery");

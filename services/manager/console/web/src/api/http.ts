@@ -79,7 +79,11 @@ async function send(url: string, init: RequestInit): Promise<Response> {
     } catch (cause) {
       if (init.signal?.aborted) throw cause;
       if (attempt === ATTEMPTS) {
-        throw new ApiError(0, "No connection", "The manager is not responding. Check that it is running, then try again.");
+        throw new ApiError(
+          0,
+          "No connection",
+          "The manager is not responding. Check that it is running, then try again.",
+        );
       }
       await sleep(300 * attempt);
     }
@@ -106,7 +110,14 @@ export function describe(status: number, text: string, retryAfterSeconds?: numbe
   }
   const title = body.title ?? body.reason ?? titles[status] ?? `Error ${status}`;
   const detail = body.detail ?? body.message ?? advice[status] ?? "";
-  return new ApiError(status, title, detail, retryAfterSeconds, (body.errors ?? []).map(fieldProblem), body.details?.causes ?? []);
+  return new ApiError(
+    status,
+    title,
+    detail,
+    retryAfterSeconds,
+    (body.errors ?? []).map(fieldProblem),
+    body.details?.causes ?? [],
+  );
 }
 
 function fieldProblem({ field, detail }: { field: string; detail: string }): FieldProblem {

@@ -16,11 +16,27 @@ function summarize(live: Live): string {
 
 const rows: [string, Input[], string][] = [
   ["nothing is shown before the initial sync", [{ type: "opened" }, added("a")], "loading: "],
-  ["the full state is shown after the sync", [{ type: "opened" }, added("a"), added("b"), { type: "synced" }], "live: a(ready), b(ready)"],
-  ["later changes apply immediately", [{ type: "opened" }, { type: "synced" }, added("a", "creating"), added("a")], "live: a(ready)"],
+  [
+    "the full state is shown after the sync",
+    [{ type: "opened" }, added("a"), added("b"), { type: "synced" }],
+    "live: a(ready), b(ready)",
+  ],
+  [
+    "later changes apply immediately",
+    [{ type: "opened" }, { type: "synced" }, added("a", "creating"), added("a")],
+    "live: a(ready)",
+  ],
   ["a deleted cluster is removed", [{ type: "opened" }, added("a"), { type: "synced" }, gone("a")], "live: "],
-  ["deleting an unknown cluster has no effect", [{ type: "opened" }, added("a"), { type: "synced" }, gone("b")], "live: a(ready)"],
-  ["a disconnect keeps the last state", [{ type: "opened" }, added("a"), { type: "synced" }, lost], "reconnecting: a(ready)"],
+  [
+    "deleting an unknown cluster has no effect",
+    [{ type: "opened" }, added("a"), { type: "synced" }, gone("b")],
+    "live: a(ready)",
+  ],
+  [
+    "a disconnect keeps the last state",
+    [{ type: "opened" }, added("a"), { type: "synced" }, lost],
+    "reconnecting: a(ready)",
+  ],
   [
     "a new stream replaces the state only after it syncs",
     [{ type: "opened" }, added("a"), { type: "synced" }, lost, { type: "opened" }, added("b")],

@@ -66,7 +66,9 @@ type Change = Exclude<Input, { type: "opened" | "failed" | "synced" }>;
 
 /** Has the same result as a {@link step} for each change, but copies each map at most once. */
 export function withChanges(live: Live, changes: readonly Change[]): Live {
-  return live.pending ? { ...live, pending: change(live.pending, changes) } : { ...live, shown: change(live.shown, changes) };
+  return live.pending
+    ? { ...live, pending: change(live.pending, changes) }
+    : { ...live, shown: change(live.shown, changes) };
 }
 
 function change(resources: Resources, changes: readonly Change[]): Resources {

@@ -17,15 +17,37 @@ type App = { name: string; image: string; replicas: number; command: string; por
 /** Returns a Deployment whose pods have the label `app=NAME`, like `kubectl create deployment`. */
 export function newDeployment({ name, image, replicas, command, port }: App) {
   const labels = { app: name };
-  const container = { name, image, ...(command.trim() && { command: splitCommand(command) }), ...(port && { ports: [{ containerPort: port }] }) };
+  const container = {
+    name,
+    image,
+    ...(command.trim() && { command: splitCommand(command) }),
+    ...(port && { ports: [{ containerPort: port }] }),
+  };
   const template = { metadata: { labels }, spec: { containers: [container] } };
-  return { apiVersion: "apps/v1", kind: "Deployment", metadata: { name, labels }, spec: { replicas, selector: { matchLabels: labels }, template } };
+  return {
+    apiVersion: "apps/v1",
+    kind: "Deployment",
+    metadata: { name, labels },
+    spec: { replicas, selector: { matchLabels: labels }, template },
+  };
 }
 
-type Exposure = { name: string; type: string; selector: Record<string, string>; port: number; targetPort: number; protocol?: string };
+type Exposure = {
+  name: string;
+  type: string;
+  selector: Record<string, string>;
+  port: number;
+  targetPort: number;
+  protocol?: string;
+};
 
 export function newService({ name, type, selector, ...port }: Exposure) {
-  return { apiVersion: "v1", kind: "Service", metadata: { name, labels: selector }, spec: { type, selector, ports: [port] } };
+  return {
+    apiVersion: "v1",
+    kind: "Service",
+    metadata: { name, labels: selector },
+    spec: { type, selector, ports: [port] },
+  };
 }
 
 /** Returns a Job that runs a CronJob once, like `kubectl create job --from`. */
@@ -46,26 +68,38 @@ export type Revision = { number: number; created: string | undefined; template: 
 /** Returns the revisions of a workload among ReplicaSets or ControllerRevisions, newest first. The first is the current one. */
 export function revisionsOf(workload: AnyObject, candidates: readonly AnyObject[]): Revision[] {
   return candidates
-    .filter(({ metadata }) => metadata.ownerReferences?.some((owner) => owner.controller && owner.uid === workload.metadata.uid))
+    .filter(({ metadata }) =>
+      metadata.ownerReferences?.some((owner) => owner.controller && owner.uid === workload.metadata.uid),
+    )
     .flatMap(({ metadata, revision, data, spec }) => {
       const number = Number(revision ?? metadata.annotations?.["deployment.kubernetes.io/revision"]);
       // The controllers add the patch directive and the hash.
       const { $patch: _, ...template } = (data?.spec ?? spec)?.template ?? {};
       const { "pod-template-hash": __, ...labels } = template.metadata?.labels ?? {};
       if (!template.spec || Number.isNaN(number)) return [];
-      return [{ number, created: metadata.creationTimestamp, template: { ...template, metadata: { ...template.metadata, labels } } }];
+      return [
+        {
+          number,
+          created: metadata.creationTimestamp,
+          template: { ...template, metadata: { ...template.metadata, labels } },
+        },
+      ];
     })
     .sort((a, b) => b.number - a.number);
 }
 
 /** A DaemonSet would recreate its pod at once, and a mirror pod is controlled by a file on the node. */
 export const isEvictable = ({ metadata }: Pod) =>
-  metadata.annotations?.["kubernetes.io/config.mirror"] === undefined && !metadata.ownerReferences?.some((owner) => owner.controller && owner.kind === "DaemonSet");
+  metadata.annotations?.["kubernetes.io/config.mirror"] === undefined &&
+  !metadata.ownerReferences?.some((owner) => owner.controller && owner.kind === "DaemonSet");
 
 export const podsOfNode = (node: string) => `/api/v1/pods?fieldSelector=${encodeURIComponent(`spec.nodeName=${node}`)}`;
 
 export const setCordoned = (kube: Pick<KubeCluster, "request">, node: string, cordoned: boolean) =>
-  kube.request(`/api/v1/nodes/${segment(node)}`, { method: "PATCH", body: { spec: { unschedulable: cordoned || null } } });
+  kube.request(`/api/v1/nodes/${segment(node)}`, {
+    method: "PATCH",
+    body: { spec: { unschedulable: cordoned || null } },
+  });
 
 /** `blocked` has one message for each pod whose eviction was refused. */
 export type DrainProgress = { total: number; remaining: number; blocked: readonly string[] };
@@ -76,7 +110,13 @@ const DRAIN_INTERVAL_MS = 2000;
  * Cordons a node and evicts its pods. Returns when they are gone, or when `signal` aborts. Refused evictions are tried
  * again. Pods that arrive later tolerate the cordon, so they are left alone.
  */
-export async function drain(kube: Pick<KubeCluster, "request">, node: string, signal: AbortSignal, report: (progress: DrainProgress) => void, wait = sleep): Promise<void> {
+export async function drain(
+  kube: Pick<KubeCluster, "request">,
+  node: string,
+  signal: AbortSignal,
+  report: (progress: DrainProgress) => void,
+  wait = sleep,
+): Promise<void> {
   await setCordoned(kube, node, true);
   let initial: Set<string> | undefined;
   while (!signal.aborted) {
@@ -86,12 +126,20 @@ export async function drain(kube: Pick<KubeCluster, "request">, node: string, si
     const blocked: string[] = [];
     for (const { name, namespace = "", uid, deletionTimestamp } of pods.map((pod) => pod.metadata)) {
       if (deletionTimestamp || signal.aborted) continue;
-      const body = { apiVersion: "policy/v1", kind: "Eviction", metadata: { name, namespace }, deleteOptions: { preconditions: { uid } } };
-      await kube.request(`/api/v1/namespaces/${segment(namespace)}/pods/${segment(name)}/eviction`, { method: "POST", body }).catch((thrown: unknown) => {
-        const error = asApiError(thrown);
-        // With 404 and 409, the pod is already gone or replaced. The cause of a 429 names the disruption budget.
-        if (error.status !== 404 && error.status !== 409) blocked.push(`${namespace}/${name}: ${error.causes[0]?.message ?? error.detail}`);
-      });
+      const body = {
+        apiVersion: "policy/v1",
+        kind: "Eviction",
+        metadata: { name, namespace },
+        deleteOptions: { preconditions: { uid } },
+      };
+      await kube
+        .request(`/api/v1/namespaces/${segment(namespace)}/pods/${segment(name)}/eviction`, { method: "POST", body })
+        .catch((thrown: unknown) => {
+          const error = asApiError(thrown);
+          // With 404 and 409, the pod is already gone or replaced. The cause of a 429 names the disruption budget.
+          if (error.status !== 404 && error.status !== 409)
+            blocked.push(`${namespace}/${name}: ${error.causes[0]?.message ?? error.detail}`);
+        });
     }
     if (signal.aborted) return;
     report({ total: uids.size, remaining: pods.length, blocked });

@@ -9,27 +9,42 @@ const MAX_PENDING_BYTES = 1 << 20;
 /** A Status has one short message. */
 const MAX_STATUS_LENGTH = 16 << 10;
 
-export const DEFAULT_COMMAND = ["sh", "-c", "export TERM=xterm-256color; command -v bash >/dev/null && exec bash; exec sh"];
+export const DEFAULT_COMMAND = [
+  "sh",
+  "-c",
+  "export TERM=xterm-256color; command -v bash >/dev/null && exec bash; exec sh",
+];
 
 /** Splits a command at spaces. Quotes keep an argument together. */
-export const splitCommand = (text: string): string[] => (text.match(/(?:"[^"]*"|'[^']*'|\S)+/g) ?? []).map((word) => word.replace(/"([^"]*)"|'([^']*)'/g, "$1$2"));
+export const splitCommand = (text: string): string[] =>
+  (text.match(/(?:"[^"]*"|'[^']*'|\S)+/g) ?? []).map((word) => word.replace(/"([^"]*)"|'([^']*)'/g, "$1$2"));
 
 /** Says why a session ended. `status` is the text of the Status channel. Browsers hide why a handshake failed. */
 export function explainEnd(wasOpen: boolean, status: string): string {
   if (!wasOpen) return "The connection was refused. Check that the container is running and that its node is ready.";
   try {
-    const parsed = JSON.parse(status) as { status?: string; message?: string; details?: { causes?: { reason?: string; message?: string }[] } };
+    const parsed = JSON.parse(status) as {
+      status?: string;
+      message?: string;
+      details?: { causes?: { reason?: string; message?: string }[] };
+    };
     if (parsed.status === "Success") return "The command exited.";
     const code = parsed.details?.causes?.find((one) => one.reason === "ExitCode")?.message;
     if (code) return `The command exited with code ${code}.`;
-    if (!/executable file .*not found|no such file/i.test(String(parsed.message))) return `The command failed: ${parsed.message}`;
+    if (!/executable file .*not found|no such file/i.test(String(parsed.message)))
+      return `The command failed: ${parsed.message}`;
   } catch {
     return "The connection was lost. The container may have stopped, or your access may have ended.";
   }
   return "The image does not have this command. Enter another one, or use kubectl debug if the image has no shell.";
 }
 
-type Session = { container: string; command: readonly string[]; onOpen: () => void; onEnd: (explanation: string) => void };
+type Session = {
+  container: string;
+  command: readonly string[];
+  onOpen: () => void;
+  onEnd: (explanation: string) => void;
+};
 
 /** Runs a command in the pod at `podUrl`, and returns a function that disconnects. */
 export function exec(podUrl: string, terminal: Terminal, { container, command, onOpen, onEnd }: Session): () => void {
@@ -38,7 +53,8 @@ export function exec(podUrl: string, terminal: Terminal, { container, command, o
   const socket = new WebSocket(`${location.origin.replace(/^http/, "ws")}${podUrl}/exec?${query}`, "v5.channel.k8s.io");
   socket.binaryType = "arraybuffer";
   const send = (channel: number, text: string) => {
-    if (socket.readyState === WebSocket.OPEN) socket.send(new TextEncoder().encode(String.fromCharCode(channel) + text));
+    if (socket.readyState === WebSocket.OPEN)
+      socket.send(new TextEncoder().encode(String.fromCharCode(channel) + text));
   };
   const sendSize = () => send(RESIZE, JSON.stringify({ Width: terminal.cols, Height: terminal.rows }));
   const listeners = [terminal.onData((text) => send(STDIN, text)), terminal.onResize(sendSize)];

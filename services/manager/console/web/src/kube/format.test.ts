@@ -1,11 +1,25 @@
 import { expect, test } from "vitest";
 import {
-  age, bytes, externalAddress, hasRun, memory, nodeStatus, podReady, podStatus, servicePorts, workloadStatus,
+  age,
+  bytes,
+  externalAddress,
+  hasRun,
+  memory,
+  nodeStatus,
+  podReady,
+  podStatus,
+  servicePorts,
+  workloadStatus,
 } from "./format";
 import type { Node, Pod, Service, Workload } from "./types";
 
 const pod = (status: Pod["status"], rest: Partial<Pod> = {}, deleted = false): Pod => ({
-  metadata: { name: "p", uid: "1", resourceVersion: "1", ...(deleted && { deletionTimestamp: "2026-12-01T00:00:00Z" }) },
+  metadata: {
+    name: "p",
+    uid: "1",
+    resourceVersion: "1",
+    ...(deleted && { deletionTimestamp: "2026-12-01T00:00:00Z" }),
+  },
   ...(status && { status }),
   ...rest,
 });
@@ -45,7 +59,10 @@ test.each<[string, Pod, string, string]>([
   ],
   [
     "is unschedulable",
-    pod({ phase: "Pending", conditions: [{ type: "PodScheduled", status: "False", reason: "Unschedulable", message: "no nodes" }] }),
+    pod({
+      phase: "Pending",
+      conditions: [{ type: "PodScheduled", status: "False", reason: "Unschedulable", message: "no nodes" }],
+    }),
     "Pending",
     "bad",
   ],
@@ -103,7 +120,10 @@ test.each([
   ["Deployment", workload({}, {}), "Progressing", "busy", 0, 1],
   [
     "Deployment",
-    workload({ replicas: 1 }, { conditions: [{ type: "Progressing", status: "False", reason: "ProgressDeadlineExceeded" }] }),
+    workload(
+      { replicas: 1 },
+      { conditions: [{ type: "Progressing", status: "False", reason: "ProgressDeadlineExceeded" }] },
+    ),
     "ProgressDeadlineExceeded",
     "bad",
     0,

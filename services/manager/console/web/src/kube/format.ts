@@ -58,7 +58,11 @@ const normalWaitReasons = new Set(["ContainerCreating", "PodInitializing"]);
 function containerStatus(container: ContainerStatus): DisplayStatus | undefined {
   const { waiting, terminated } = container.state ?? {};
   if (waiting?.reason) {
-    return { text: waiting.reason, tone: normalWaitReasons.has(waiting.reason) ? "busy" : "bad", detail: waiting.message };
+    return {
+      text: waiting.reason,
+      tone: normalWaitReasons.has(waiting.reason) ? "busy" : "bad",
+      detail: waiting.message,
+    };
   }
   if (terminated && terminated.exitCode !== 0) {
     const text =
@@ -69,7 +73,11 @@ function containerStatus(container: ContainerStatus): DisplayStatus | undefined 
   return undefined;
 }
 
-function conditionIs(conditions: { type: string; status: string }[] | undefined, type: string, status: string): boolean {
+function conditionIs(
+  conditions: { type: string; status: string }[] | undefined,
+  type: string,
+  status: string,
+): boolean {
   return (conditions ?? []).some((one) => one.type === type && one.status === status);
 }
 
@@ -111,7 +119,10 @@ export function nodeAddress(node: Node): string {
 export type WorkloadKind = "Deployment" | "StatefulSet" | "DaemonSet" | "Job";
 
 /** Returns a workload's ready and desired counts, and the status that they imply for its kind. */
-export function workloadStatus(kind: WorkloadKind, workload: Workload): DisplayStatus & { ready: number; desired: number } {
+export function workloadStatus(
+  kind: WorkloadKind,
+  workload: Workload,
+): DisplayStatus & { ready: number; desired: number } {
   const { spec = {}, status = {} } = workload;
   switch (kind) {
     case "DaemonSet": {
@@ -133,7 +144,11 @@ export function workloadStatus(kind: WorkloadKind, workload: Workload): DisplayS
   }
 }
 
-function counted(ready: number, desired: number, workload: Workload): DisplayStatus & { ready: number; desired: number } {
+function counted(
+  ready: number,
+  desired: number,
+  workload: Workload,
+): DisplayStatus & { ready: number; desired: number } {
   const stuck = workload.status?.conditions?.find(
     (one) =>
       (one.type === "Progressing" && one.status === "False") ||
@@ -148,22 +163,26 @@ function counted(ready: number, desired: number, workload: Workload): DisplaySta
 }
 
 /** Converts a field of unknown type to text. `String` would throw for an object such as `{"toString": 1}`. */
-export const textOf = (value: unknown): string => (value === undefined || value === null ? "" : typeof value === "object" ? JSON.stringify(value) : String(value));
+export const textOf = (value: unknown): string =>
+  value === undefined || value === null ? "" : typeof value === "object" ? JSON.stringify(value) : String(value);
 
 /** Returns the objects in a field that should be a list of objects, and ignores anything else. */
-export const recordsOf = (value: unknown): Record<string, any>[] => (Array.isArray(value) ? value.filter((one) => typeof one === "object" && one !== null) : []);
+export const recordsOf = (value: unknown): Record<string, any>[] =>
+  Array.isArray(value) ? value.filter((one) => typeof one === "object" && one !== null) : [];
 
 /** Returns the tone of a state that is known only as a word, such as a phase or a table cell. */
 export function wordTone(word: string): Tone {
   if (/^(active|available|bound|deployed|established|healthy|ready|running|synced|true)$/i.test(word)) return "good";
-  if (/^(false|lost|unknown)$|backoff|degraded|err|evicted|fail|invalid|notready|oom|unhealthy/i.test(word)) return "bad";
+  if (/^(false|lost|unknown)$|backoff|degraded|err|evicted|fail|invalid|notready|oom|unhealthy/i.test(word))
+    return "bad";
   return /^(init:|pending)|ing$/i.test(word) ? "busy" : "idle";
 }
 
 /** Returns the tone of a condition. For some types, such as `DiskPressure`, `True` is the unhealthy status. */
 export function conditionTone(type: string, status: string): Tone {
   if (status !== "True" && status !== "False") return "busy";
-  if (/(Degraded|Error|Failed|Failure|Pressure|Stalled|Unavailable)$/.test(type)) return status === "True" ? "bad" : "good";
+  if (/(Degraded|Error|Failed|Failure|Pressure|Stalled|Unavailable)$/.test(type))
+    return status === "True" ? "bad" : "good";
   if (status === "True") return "good";
   return /(Accepted|Available|Established|Healthy|Progressing|Ready|Scheduled)$/.test(type) ? "bad" : "idle";
 }
@@ -191,9 +210,13 @@ export function objectStatus(resource: string, object: AnyObject): DisplayStatus
   }
   const phase: unknown = object.status?.phase;
   if (typeof phase === "string" && phase) return { text: phase.slice(0, 30), tone: wordTone(phase) };
-  const ready = recordsOf(object.status?.conditions).find((one) => ["Ready", "Available", "Established"].includes(one.type));
+  const ready = recordsOf(object.status?.conditions).find((one) =>
+    ["Ready", "Available", "Established"].includes(one.type),
+  );
   if (!ready) return undefined;
-  return ready.status === "True" ? { text: ready.type, tone: "good" } : { text: `Not ${ready.type.toLowerCase()}`, tone: "bad", detail: textOf(ready.message) };
+  return ready.status === "True"
+    ? { text: ready.type, tone: "good" }
+    : { text: `Not ${ready.type.toLowerCase()}`, tone: "bad", detail: textOf(ready.message) };
 }
 
 /** The READY column of a pod or a workload. It is empty for other types. */
@@ -210,7 +233,9 @@ export function serviceAddresses({ metadata, spec, status }: Service): string[] 
   if (spec?.type === "NodePort") return ports.map(({ nodePort }) => `port ${nodePort} of any node`);
   const hosts =
     spec?.type === "LoadBalancer"
-      ? (status?.loadBalancer?.ingress ?? []).map(({ hostname, ip = "" }) => hostname ?? (ip.includes(":") ? `[${ip}]` : ip))
+      ? (status?.loadBalancer?.ingress ?? []).map(
+          ({ hostname, ip = "" }) => hostname ?? (ip.includes(":") ? `[${ip}]` : ip),
+        )
       : [`${metadata.name}.${metadata.namespace}.svc`];
   return ports.length === 0 ? hosts : hosts.flatMap((host) => ports.map(({ port }) => `${host}:${port}`));
 }
@@ -265,7 +290,14 @@ export function memory(quantity: string | undefined): string {
   const match = /^(\d+(?:\.\d+)?)(Ki|Mi|Gi|Ti|k|M|G|T)?$/.exec(quantity ?? "");
   if (!match) return quantity ?? "";
   const factors: Record<string, number> = {
-    Ki: 2 ** 10, Mi: 2 ** 20, Gi: 2 ** 30, Ti: 2 ** 40, k: 1e3, M: 1e6, G: 1e9, T: 1e12,
+    Ki: 2 ** 10,
+    Mi: 2 ** 20,
+    Gi: 2 ** 30,
+    Ti: 2 ** 40,
+    k: 1e3,
+    M: 1e6,
+    G: 1e9,
+    T: 1e12,
   };
   return bytes(Number(match[1]) * (factors[match[2] ?? ""] ?? 1));
 }

@@ -9,7 +9,13 @@ import { fromYaml } from "./yaml";
 export type ReleaseRevision = { number: number; status: string; secret: string; created: string | undefined };
 
 /** `id` is `NAMESPACE/NAME`. `revisions` are sorted newest first. */
-export type Release = { id: string; name: string; namespace: string; latest: ReleaseRevision; revisions: ReleaseRevision[] };
+export type Release = {
+  id: string;
+  name: string;
+  namespace: string;
+  latest: ReleaseRevision;
+  revisions: ReleaseRevision[];
+};
 
 /** Groups Secrets with the label `owner=helm` by release. It needs only their metadata. */
 export function releasesOf(secrets: readonly KubeObject[]): Release[] {
@@ -20,7 +26,8 @@ export function releasesOf(secrets: readonly KubeObject[]): Release[] {
     if (!name) continue;
     const id = `${namespace}/${name}`;
     const revision = { number: version(secret), status, secret: secret.metadata.name, created: creationTimestamp };
-    if (!releases.get(id)?.revisions.push(revision)) releases.set(id, { id, name, namespace, latest: revision, revisions: [revision] });
+    if (!releases.get(id)?.revisions.push(revision))
+      releases.set(id, { id, name, namespace, latest: revision, revisions: [revision] });
   }
   return [...releases.values()].sort((a, b) => a.id.localeCompare(b.id));
 }
@@ -31,13 +38,23 @@ export const MAX_RELEASE_BYTES = 16 << 20;
 const MAX_PARSED_CHARACTERS = 2 << 20;
 
 /** `values` is YAML. `incomplete` is true if some objects of the manifest could not be listed. */
-export type ReleaseContents = { chart: string; appVersion: string; description: string; notes: string; values: string; objects: Reference[]; incomplete: boolean };
+export type ReleaseContents = {
+  chart: string;
+  appVersion: string;
+  description: string;
+  notes: string;
+  values: string;
+  objects: Reference[];
+  incomplete: boolean;
+};
 
 /** Decodes `data.release` of a Secret in `namespace`. Throws if it is damaged or too large. */
 export async function decodeRelease(data: string, namespace: string): Promise<ReleaseContents> {
   const bytes = Uint8Array.from(atob(atob(data)), (character) => character.charCodeAt(0));
   const stream = new Blob([bytes]).stream();
-  const reader = (bytes[0] === 0x1f && bytes[1] === 0x8b ? stream.pipeThrough(new DecompressionStream("gzip")) : stream).getReader();
+  const reader = (
+    bytes[0] === 0x1f && bytes[1] === 0x8b ? stream.pipeThrough(new DecompressionStream("gzip")) : stream
+  ).getReader();
   const decoder = new TextDecoder();
   let [json, size] = ["", 0];
   for (let chunk = await reader.read(); !chunk.done; chunk = await reader.read()) {
@@ -57,7 +74,12 @@ export async function decodeRelease(data: string, namespace: string): Promise<Re
     if (parsed > MAX_PARSED_CHARACTERS) break;
     try {
       for (const { apiVersion, kind, metadata } of recordsOf(fromYaml(document))) {
-        const object = { apiVersion: textOf(apiVersion), kind: textOf(kind), namespace: textOf(metadata?.namespace) || namespace, name: textOf(metadata?.name) };
+        const object = {
+          apiVersion: textOf(apiVersion),
+          kind: textOf(kind),
+          namespace: textOf(metadata?.namespace) || namespace,
+          name: textOf(metadata?.name),
+        };
         objects.set(JSON.stringify(object), object);
       }
     } catch {

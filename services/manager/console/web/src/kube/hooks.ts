@@ -54,13 +54,23 @@ export class KubeCluster {
   /** Sends JSON and returns the parsed response. Build `path` with `resourcePath`. Throws an `ApiError`. */
   async request<T = AnyObject>(path: string, options: KubeRequest = {}): Promise<T> {
     const { method = "GET", patch = "merge", body, query, accept = "application/json", signal = null } = options;
-    const parameters = new URLSearchParams(method === "GET" || method === "DELETE" ? {} : { fieldManager: "roadstead-console" });
+    const parameters = new URLSearchParams(
+      method === "GET" || method === "DELETE" ? {} : { fieldManager: "roadstead-console" },
+    );
     for (const [name, value] of Object.entries(query ?? {})) if (value) parameters.set(name, value);
     const url = `${this.base}${path}${parameters.size === 0 ? "" : `${path.includes("?") ? "&" : "?"}${parameters}`}`;
     const headers = { accept, "content-type": method === "PATCH" ? patchTypes[patch] : "application/json" };
     for (let attempt = 1; ; attempt++) {
-      const response = await fetch(url, { method, headers, signal, cache: "no-store", body: body === undefined ? null : JSON.stringify(body) }).catch((cause: unknown) => {
-        throw signal?.aborted ? cause : new ApiError(0, "No connection", "The manager is not responding. Check your connection, then try again.");
+      const response = await fetch(url, {
+        method,
+        headers,
+        signal,
+        cache: "no-store",
+        body: body === undefined ? null : JSON.stringify(body),
+      }).catch((cause: unknown) => {
+        throw signal?.aborted
+          ? cause
+          : new ApiError(0, "No connection", "The manager is not responding. Check your connection, then try again.");
       });
       const warning = response.headers.get("warning");
       if (warning) options.onWarning?.(warning);
@@ -83,8 +93,13 @@ export class KubeCluster {
     const key = `${options.table ? "table " : ""}${options.metadataOnly ? "metadata " : ""}${path}`;
     let watch = this.#watches.get(key);
     if (!watch) {
-      for (const [oldKey, old] of this.#watches) if (this.#watches.size >= MAX_CACHED_WATCHES && old.expired) this.#watches.delete(oldKey);
-      watch = new ListWatch<KubeObject>(`${this.base}${path}`, undefined, this.revision ? { ...options, watch: false } : options);
+      for (const [oldKey, old] of this.#watches)
+        if (this.#watches.size >= MAX_CACHED_WATCHES && old.expired) this.#watches.delete(oldKey);
+      watch = new ListWatch<KubeObject>(
+        `${this.base}${path}`,
+        undefined,
+        this.revision ? { ...options, watch: false } : options,
+      );
       this.#watches.set(key, watch);
       if (!this.#active) watch.pause();
     }
@@ -119,7 +134,10 @@ const disabled = { subscribe: () => () => {}, snapshot: () => nothing };
  * Returns the collection at `path` (such as `/api/v1/pods?labelSelector=…`) and re-renders when it changes. Without a
  * path, it is empty. Listed items may lack `kind` and `apiVersion`.
  */
-export function useCollection<T extends KubeObject = AnyObject>(path: string | undefined, options?: ListOptions): Snapshot<T> {
+export function useCollection<T extends KubeObject = AnyObject>(
+  path: string | undefined,
+  options?: ListOptions,
+): Snapshot<T> {
   const kube = useKube();
   const watch = path === undefined ? disabled : kube.collection<T>(path, options);
   return useSyncExternalStore<Snapshot<T>>(watch.subscribe, watch.snapshot);
@@ -128,7 +146,9 @@ export function useCollection<T extends KubeObject = AnyObject>(path: string | u
 /** Watches one object. `items` is empty while it does not exist. */
 export function useObject(resource: ApiResource, namespace: string | undefined, name: string): Snapshot<AnyObject> {
   const selector = encodeURIComponent(`metadata.name=${name.replace(/[\\,=]/g, "\\$&")}`);
-  return useCollection(`${resourcePath(resource, namespace)}?fieldSelector=${selector}`, { watch: resource.verbs.includes("watch") });
+  return useCollection(`${resourcePath(resource, namespace)}?fieldSelector=${selector}`, {
+    watch: resource.verbs.includes("watch"),
+  });
 }
 
 export const discoveryQuery = (kube: KubeCluster) =>
@@ -136,7 +156,9 @@ export const discoveryQuery = (kube: KubeCluster) =>
     queryKey: ["discovery", kube.base],
     queryFn: async () => {
       const accept = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
-      return parseDiscovery(await Promise.all(["/api", "/apis"].map((path) => kube.request<DiscoveryList>(path, { accept }))));
+      return parseDiscovery(
+        await Promise.all(["/api", "/apis"].map((path) => kube.request<DiscoveryList>(path, { accept }))),
+      );
     },
   });
 
@@ -144,7 +166,9 @@ export const discoveryQuery = (kube: KubeCluster) =>
 export const useDiscovery = () => useQuery(discoveryQuery(useKube()));
 
 type ResourceRule = { verbs: string[]; apiGroups?: string[]; resources?: string[]; resourceNames?: string[] };
-type RulesReview = { status: { resourceRules?: ResourceRule[]; nonResourceRules?: { verbs: string[]; nonResourceURLs?: string[] }[] } };
+type RulesReview = {
+  status: { resourceRules?: ResourceRule[]; nonResourceRules?: { verbs: string[]; nonResourceURLs?: string[] }[] };
+};
 
 /** A review needs a namespace. This is not a valid name, so it has no bindings, and the result has only cluster-wide rights. */
 const NO_NAMESPACE = "-";
@@ -154,17 +178,31 @@ export const rulesQuery = (kube: KubeCluster, namespace: string | undefined) =>
   queryOptions({
     queryKey: ["rules", kube.base, namespace || NO_NAMESPACE],
     queryFn: () => {
-      const body = { apiVersion: "authorization.k8s.io/v1", kind: "SelfSubjectRulesReview", spec: { namespace: namespace || NO_NAMESPACE } };
-      return kube.request<RulesReview>("/apis/authorization.k8s.io/v1/selfsubjectrulesreviews", { method: "POST", body });
+      const body = {
+        apiVersion: "authorization.k8s.io/v1",
+        kind: "SelfSubjectRulesReview",
+        spec: { namespace: namespace || NO_NAMESPACE },
+      };
+      return kube.request<RulesReview>("/apis/authorization.k8s.io/v1/selfsubjectrulesreviews", {
+        method: "POST",
+        body,
+      });
     },
     staleTime: 60_000,
   });
 
-const covers = (list: string[] | undefined, value: string) => list?.some((one) => one === "*" || one === value) ?? false;
+const covers = (list: string[] | undefined, value: string) =>
+  list?.some((one) => one === "*" || one === value) ?? false;
 
 /** A rule for named objects says nothing about the others, and is ignored. */
 export const isAllowed = (review: RulesReview | undefined, verb: string, group: string, resource: string) =>
-  review?.status.resourceRules?.some((rule) => !rule.resourceNames?.length && covers(rule.verbs, verb) && covers(rule.apiGroups, group) && covers(rule.resources, resource)) ?? false;
+  review?.status.resourceRules?.some(
+    (rule) =>
+      !rule.resourceNames?.length &&
+      covers(rule.verbs, verb) &&
+      covers(rule.apiGroups, group) &&
+      covers(rule.resources, resource),
+  ) ?? false;
 
 /** Returns the user's rights in `namespace`. If the review fails, they allow everything, and the server decides alone. */
 export function useRules(kube: KubeCluster, namespace: string | undefined, enabled: boolean) {
@@ -173,11 +211,16 @@ export function useRules(kube: KubeCluster, namespace: string | undefined, enabl
   const needsLocal = Boolean(namespace) && everywhere.isSuccess && !isAllowed(everywhere.data, "*", "*", "*");
   const local = useQuery({ ...rulesQuery(kube, namespace), enabled: enabled && needsLocal });
   const hasFailed = everywhere.isError || local.isError;
-  const coversUrl = (pattern: string, url: string) => (pattern.endsWith("*") ? url.startsWith(pattern.slice(0, -1)) : url === pattern);
+  const coversUrl = (pattern: string, url: string) =>
+    pattern.endsWith("*") ? url.startsWith(pattern.slice(0, -1)) : url === pattern;
   return {
     isLoading: everywhere.isLoading || local.isLoading,
-    allows: (verb: string, group: string, resource: string) => hasFailed || isAllowed(local.data ?? everywhere.data, verb, group, resource),
-    allowsUrl: (url: string) => everywhere.data?.status.nonResourceRules?.some((rule) => covers(rule.verbs, "get") && rule.nonResourceURLs?.some((one) => coversUrl(one, url))) ?? false,
+    allows: (verb: string, group: string, resource: string) =>
+      hasFailed || isAllowed(local.data ?? everywhere.data, verb, group, resource),
+    allowsUrl: (url: string) =>
+      everywhere.data?.status.nonResourceRules?.some(
+        (rule) => covers(rule.verbs, "get") && rule.nonResourceURLs?.some((one) => coversUrl(one, url)),
+      ) ?? false,
   };
 }
 
@@ -195,5 +238,6 @@ export function useCanList(namespace: string | undefined): (resource: ApiResourc
   const { revision } = useKube();
   const canHere = useCan(namespace);
   const canEverywhere = useCan(undefined);
-  return ({ namespaced, group, plural }) => revision !== undefined || (namespaced ? canHere : canEverywhere)("list", group, plural);
+  return ({ namespaced, group, plural }) =>
+    revision !== undefined || (namespaced ? canHere : canEverywhere)("list", group, plural);
 }

@@ -23,7 +23,10 @@ test.each([
 });
 
 test("an ERROR event is thrown with its status", () => {
-  const gone: WatchEvent = { type: "ERROR", object: { code: 410, message: "too old resource version", reason: "Expired" } };
+  const gone: WatchEvent = {
+    type: "ERROR",
+    object: { code: 410, message: "too old resource version", reason: "Expired" },
+  };
   expect(() => apply(new Map(), gone)).toThrowError(expect.objectContaining({ status: 410, title: "Expired" }));
 });
 
@@ -44,18 +47,29 @@ class Script {
   constructor(readonly responses: ((signal: AbortSignal) => Response | Promise<Response>)[]) {}
   fetch = async (url: string, init: RequestInit): Promise<Response> => {
     const query = new URL(url, "https://host").searchParams;
-    this.requests.push(query.has("watch") ? `watch ${query.get("resourceVersion")}` : `list ${query.get("continue") ?? ""}`.trim());
+    this.requests.push(
+      query.has("watch") ? `watch ${query.get("resourceVersion")}` : `list ${query.get("continue") ?? ""}`.trim(),
+    );
     const response = this.responses.shift();
     const signal = init.signal as AbortSignal;
     // Once the script is exhausted, return a watch that sends no events.
-    return response ? response(signal) : new Response(new ReadableStream({ start: (c) => signal.addEventListener("abort", () => c.error(signal.reason)) }));
+    return response
+      ? response(signal)
+      : new Response(
+          new ReadableStream({ start: (c) => signal.addEventListener("abort", () => c.error(signal.reason)) }),
+        );
   };
 }
 
 const list = (version: string, uids: string[], next?: string) => () =>
-  Response.json({ metadata: { resourceVersion: version, continue: next }, items: uids.map((uid) => object(uid, version)) });
-const watch = (...events: WatchEvent[]) => () =>
-  new Response(events.map((one) => `${JSON.stringify(one)}\n`).join(""));
+  Response.json({
+    metadata: { resourceVersion: version, continue: next },
+    items: uids.map((uid) => object(uid, version)),
+  });
+const watch =
+  (...events: WatchEvent[]) =>
+  () =>
+    new Response(events.map((one) => `${JSON.stringify(one)}\n`).join(""));
 const refuse = (status: number) => () => new Response("{}", { status });
 
 beforeEach(() => void vi.useFakeTimers());
@@ -90,7 +104,14 @@ test("a paused watch sends no requests, keeps its items, and relists on resume",
 
 test.each<[string, Script["responses"], number, string[], string[], string]>([
   ["lists, then watches", [list("5", ["a"])], 1000, ["list", "watch 5"], ["a"], "live"],
-  ["reads every page", [list("5", ["a"], "next"), list("5", ["b"])], 1000, ["list", "list next", "watch 5"], ["a", "b"], "live"],
+  [
+    "reads every page",
+    [list("5", ["a"], "next"), list("5", ["b"])],
+    1000,
+    ["list", "list next", "watch 5"],
+    ["a", "b"],
+    "live",
+  ],
   [
     "resumes from the last event when a watch ends",
     [list("5", ["a"]), watch(event("ADDED", "b", "6"), event("BOOKMARK", "", "9"))],
@@ -107,7 +128,14 @@ test.each<[string, Script["responses"], number, string[], string[], string]>([
     ["c"],
     "live",
   ],
-  ["relists after a 410 response", [list("5", ["a"]), refuse(410), list("8", ["d"])], 2500, ["list", "watch 5", "list", "watch 8"], ["d"], "live"],
+  [
+    "relists after a 410 response",
+    [list("5", ["a"]), refuse(410), list("8", ["d"])],
+    2500,
+    ["list", "watch 5", "list", "watch 8"],
+    ["d"],
+    "live",
+  ],
   [
     "keeps its items while the server is unavailable",
     [list("5", ["a"]), refuse(503)],
@@ -116,7 +144,14 @@ test.each<[string, Script["responses"], number, string[], string[], string]>([
     ["a"],
     "reconnecting",
   ],
-  ["recovers when the server is back", [list("5", ["a"]), refuse(503)], 5000, ["list", "watch 5", "watch 5"], ["a"], "live"],
+  [
+    "recovers when the server is back",
+    [list("5", ["a"]), refuse(503)],
+    5000,
+    ["list", "watch 5", "watch 5"],
+    ["a"],
+    "live",
+  ],
   ["retries slowly after a 403", [refuse(403)], 5000, ["list"], [], "failed"],
 ])("%s", async (_, responses, forMs, requests, shown, phase) => {
   expect(await run(responses, forMs)).toEqual({ requests, shown, phase });

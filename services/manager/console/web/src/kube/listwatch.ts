@@ -36,7 +36,11 @@ export type ListOptions = {
   watch?: boolean;
 };
 
-type Table = { kind?: string; columnDefinitions?: TableColumn[] | null; rows?: { cells: unknown[]; object?: KubeObject }[] | null };
+type Table = {
+  kind?: string;
+  columnDefinitions?: TableColumn[] | null;
+  rows?: { cells: unknown[]; object?: KubeObject }[] | null;
+};
 
 const TABLE = "application/json;as=Table;v=v1;g=meta.k8s.io,application/json";
 const cells = new WeakMap<KubeObject, readonly unknown[]>();
@@ -205,7 +209,10 @@ export class ListWatch<T extends KubeObject> {
     let version = "";
     let next = "";
     do {
-      const response = await this.#get({ limit: String(next ? PAGE : FIRST_PAGE), ...(next && { continue: next }) }, stop);
+      const response = await this.#get(
+        { limit: String(next ? PAGE : FIRST_PAGE), ...(next && { continue: next }) },
+        stop,
+      );
       const list = (await response.json()) as Table & {
         metadata: { resourceVersion: string; continue?: string };
         items?: T[] | null;
@@ -243,10 +250,13 @@ export class ListWatch<T extends KubeObject> {
         if (line !== "") last = apply(this.#objects, JSON.parse(line) as WatchEvent);
       }
       if (last !== undefined) {
-        this.#batchTimer ??= setTimeout(() => {
-          this.#batchTimer = undefined;
-          this.#publish("live");
-        }, BATCH_MS * (1 + this.#objects.size / 1000));
+        this.#batchTimer ??= setTimeout(
+          () => {
+            this.#batchTimer = undefined;
+            this.#publish("live");
+          },
+          BATCH_MS * (1 + this.#objects.size / 1000),
+        );
         yield last;
       }
     }
@@ -262,7 +272,13 @@ export class ListWatch<T extends KubeObject> {
   }
 
   #publish(phase: Snapshot<T>["phase"], error?: ApiError): void {
-    this.#snapshot = { items: [...this.#objects.values()], phase, error, truncated: this.#truncated, columns: this.#columns };
+    this.#snapshot = {
+      items: [...this.#objects.values()],
+      phase,
+      error,
+      truncated: this.#truncated,
+      columns: this.#columns,
+    };
     for (const listener of this.#listeners) listener();
   }
 }

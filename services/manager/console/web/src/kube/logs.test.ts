@@ -27,20 +27,44 @@ test.each([
   ["x".repeat(5000), `${"x".repeat(4096)}…`],
 ])("printable %#", (line, expected) => expect(printable(line)).toBe(expected));
 
-const pod = (name: string, status: object) => ({ metadata: { name, namespace: "n", uid: name, resourceVersion: "1" }, status: { containerStatuses: [{ name: "c", ...status }] } });
+const pod = (name: string, status: object) => ({
+  metadata: { name, namespace: "n", uid: name, resourceVersion: "1" },
+  status: { containerStatuses: [{ name: "c", ...status }] },
+});
 
 test("only logs that exist are requested", () => {
-  const pods = [pod("new", { state: { waiting: {} } }), pod("up", { state: { running: {} } }), pod("crashed", { state: { waiting: {} }, lastState: { terminated: {} } })];
-  expect(logSources(pods, "", false).map((one) => [one.label, one.running])).toEqual([["up", true], ["crashed", false]]);
-  expect(logSources(pods, "c", true).map((one) => one.path)).toEqual(["/api/v1/namespaces/n/pods/crashed/log?container=c&previous=true"]);
+  const pods = [
+    pod("new", { state: { waiting: {} } }),
+    pod("up", { state: { running: {} } }),
+    pod("crashed", { state: { waiting: {} }, lastState: { terminated: {} } }),
+  ];
+  expect(logSources(pods, "", false).map((one) => [one.label, one.running])).toEqual([
+    ["up", true],
+    ["crashed", false],
+  ]);
+  expect(logSources(pods, "c", true).map((one) => one.path)).toEqual([
+    "/api/v1/namespaces/n/pods/crashed/log?container=c&previous=true",
+  ]);
 });
 
 test("logs are merged by time, and only the newest lines are kept", async () => {
   const old = "2026-12-01T00:00:00Z old\n".repeat(MAX_LINES);
-  vi.stubGlobal("fetch", async (url: string) => new Response(url.includes("/a/") ? `${old}2026-12-01T00:00:01Z 1\n2026-12-01T00:00:03Z 3\n` : "2026-12-01T00:00:02Z 2\n"));
+  vi.stubGlobal(
+    "fetch",
+    async (url: string) =>
+      new Response(
+        url.includes("/a/") ? `${old}2026-12-01T00:00:01Z 1\n2026-12-01T00:00:03Z 3\n` : "2026-12-01T00:00:02Z 2\n",
+      ),
+  );
   onTestFinished(() => void vi.unstubAllGlobals());
   const follower = new LogFollower("");
-  follower.setSources(logSources(["a", "b"].map((name) => pod(name, { state: { terminated: {} } })), "", false));
+  follower.setSources(
+    logSources(
+      ["a", "b"].map((name) => pod(name, { state: { terminated: {} } })),
+      "",
+      false,
+    ),
+  );
   await new Promise<void>((resolve) => follower.subscribe(() => follower.snapshot().phase === "ended" && resolve()));
   const { lines, truncated } = follower.snapshot();
   expect([lines.length, truncated]).toEqual([MAX_LINES, true]);

@@ -39,7 +39,8 @@ const TAIL = MAX_LINES / MAX_STREAMS;
 /** A busy log is rendered ten times a second. */
 const BATCH_MS = 100;
 
-export const podPath = (namespace: string | undefined, name?: string) => resourcePath({ group: "", version: "v1", plural: "pods", namespaced: true }, namespace, name);
+export const podPath = (namespace: string | undefined, name?: string) =>
+  resourcePath({ group: "", version: "v1", plural: "pods", namespaced: true }, namespace, name);
 
 /** Returns the logs that exist, of `container` or of all containers if it is empty. The kubelet refuses other requests. */
 export function logSources(pods: readonly Pod[], container: string, previous: boolean): LogSource[] {
@@ -47,7 +48,8 @@ export function logSources(pods: readonly Pod[], container: string, previous: bo
     const statuses = [...(status?.initContainerStatuses ?? []), ...(status?.containerStatuses ?? [])];
     return statuses.flatMap(({ name, state, restartCount = 0, ...rest }) => {
       const hasPrevious = Boolean((rest as { lastState?: { terminated?: object } }).lastState?.terminated);
-      if ((container && name !== container) || !(hasPrevious || (!previous && (state?.running ?? state?.terminated)))) return [];
+      if ((container && name !== container) || !(hasPrevious || (!previous && (state?.running ?? state?.terminated))))
+        return [];
       const running = !previous && Boolean(state?.running) && !metadata.deletionTimestamp;
       return {
         key: `${metadata.uid}/${name}/${previous}`,
@@ -60,14 +62,24 @@ export function logSources(pods: readonly Pod[], container: string, previous: bo
   });
 }
 
-async function fetchLog(base: string, source: LogSource, query: Record<string, string>, signal: AbortSignal | null): Promise<Response> {
+async function fetchLog(
+  base: string,
+  source: LogSource,
+  query: Record<string, string>,
+  signal: AbortSignal | null,
+): Promise<Response> {
   const response = await fetch(`${base}${source.path}&${new URLSearchParams(query)}`, { signal, cache: "no-store" });
   if (!response.ok) throw await failure(response);
   return response;
 }
 
 /** Reads a log once. `query` has options such as `tailLines`. */
-export async function readLog(base: string, source: LogSource, query: Record<string, string>, signal?: AbortSignal): Promise<string> {
+export async function readLog(
+  base: string,
+  source: LogSource,
+  query: Record<string, string>,
+  signal?: AbortSignal,
+): Promise<string> {
   return await (await fetchLog(base, source, query, signal ?? null)).text();
 }
 
@@ -75,7 +87,10 @@ export async function readLog(base: string, source: LogSource, query: Record<str
 export function printable(line: string): string {
   // Copied, because a slice keeps the whole string in memory.
   const cut = line.length > MAX_LINE_LENGTH ? structuredClone(`${line.slice(0, MAX_LINE_LENGTH)}…`) : line;
-  return cut.replace(/\x1b(?:\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b]*(?:\x07|\x1b\\)|[ -/]*[0-~])|[\x00-\x08\x0a-\x1f\x7f]/g, "");
+  return cut.replace(
+    /\x1b(?:\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b]*(?:\x07|\x1b\\)|[ -/]*[0-~])|[\x00-\x08\x0a-\x1f\x7f]/g,
+    "",
+  );
 }
 
 /** Splits a line such as `2026-12-01T00:00:00.123456789Z message` into timestamp and text. */
@@ -98,7 +113,13 @@ export function newLines(arrived: readonly string[], last: string): { time: stri
   return arrived.map(split).filter((line) => last === "" || line.time === "" || sortable(line.time) > after);
 }
 
-type Stream = { source: LogSource; stop: AbortController; last: string; phase: Log["phase"]; error?: ApiError | undefined };
+type Stream = {
+  source: LogSource;
+  stop: AbortController;
+  last: string;
+  phase: Log["phase"];
+  error?: ApiError | undefined;
+};
 
 /** Merges the logs of several containers by time. It is the store that React subscribes to. */
 export class LogFollower {
@@ -158,14 +179,24 @@ export class LogFollower {
 
   async #follow(stream: Stream): Promise<void> {
     const resumeAt = stream.last;
-    const query = { follow: String(stream.source.running), timestamps: "true", ...(resumeAt ? { sinceTime: resumeAt } : { tailLines: String(TAIL) }) };
+    const query = {
+      follow: String(stream.source.running),
+      timestamps: "true",
+      ...(resumeAt ? { sinceTime: resumeAt } : { tailLines: String(TAIL) }),
+    };
     const { body } = await fetchLog(this.base, stream.source, query, stream.stop.signal);
     if (!body) return;
     this.#setPhase(stream, "following");
     for await (const batch of lines(body)) {
       for (const { time, text } of newLines(batch.filter((line) => line !== "").map(printable), resumeAt)) {
         stream.last = time || stream.last;
-        this.#lines.push({ number: this.#next++, order: sortable(stream.last), source: stream.source.label, time, text });
+        this.#lines.push({
+          number: this.#next++,
+          order: sortable(stream.last),
+          source: stream.source.label,
+          time,
+          text,
+        });
       }
       // Timers run rarely in a background tab.
       if (this.#lines.length > 2 * MAX_LINES) this.#lines = this.#lines.slice(-MAX_LINES);
@@ -184,8 +215,15 @@ export class LogFollower {
       const streams = [...this.#streams.values()];
       if (streams.length > 1) this.#lines.sort((a, b) => (a.order < b.order ? -1 : a.order > b.order ? 1 : 0));
       this.#lines = this.#lines.slice(-MAX_LINES);
-      const worst = (["failed", "following", "connecting"] as const).map((phase) => streams.find((one) => one.phase === phase)).find(Boolean);
-      this.#log = { lines: [...this.#lines], phase: worst?.phase ?? "ended", error: worst?.error, truncated: this.#next - 1 > MAX_LINES };
+      const worst = (["failed", "following", "connecting"] as const)
+        .map((phase) => streams.find((one) => one.phase === phase))
+        .find(Boolean);
+      this.#log = {
+        lines: [...this.#lines],
+        phase: worst?.phase ?? "ended",
+        error: worst?.error,
+        truncated: this.#next - 1 > MAX_LINES,
+      };
       for (const listener of this.#listeners) listener();
     }, BATCH_MS);
   }

@@ -2,13 +2,25 @@ import { expect, test } from "vitest";
 import { quantity, type Sample, withSample } from "./metrics";
 
 test.each([
-  ["250m", 0.25], ["1Ki", 1024], ["1.5Gi", 1.5 * 2 ** 30], ["2e3", 2000], ["1E", 1e18], ["3", 3],
-  ["", 0], ["1.2.3", 0], ["1e999", 0], ["5 cores", 0], [undefined, 0],
+  ["250m", 0.25],
+  ["1Ki", 1024],
+  ["1.5Gi", 1.5 * 2 ** 30],
+  ["2e3", 2000],
+  ["1E", 1e18],
+  ["3", 3],
+  ["", 0],
+  ["1.2.3", 0],
+  ["1e999", 0],
+  ["5 cores", 0],
+  [undefined, 0],
 ])("the quantity %s is %d", (text, expected) => expect(quantity(text)).toBe(expected));
 
 test("samples add up containers, and are bounded in number and size", () => {
   const containers = [{ usage: { cpu: "1", memory: "1Ki" } }, { usage: { cpu: "2" } }];
-  const items = Array.from({ length: 100 }, (_, index) => ({ metadata: { namespace: "a", name: `p${index}` }, containers }));
+  const items = Array.from({ length: 100 }, (_, index) => ({
+    metadata: { namespace: "a", name: `p${index}` },
+    containers,
+  }));
   let samples: Sample[] = [];
   for (let time = 0; time < 200; time++) samples = withSample(samples, time, { items });
   expect(samples).toHaveLength(90);

@@ -12,8 +12,21 @@ const MAX_SAMPLES = 90;
 const MAX_RANKED = 10;
 
 const FACTORS: Record<string, number> = {
-  n: 1e-9, u: 1e-6, m: 1e-3, k: 1e3, M: 1e6, G: 1e9, T: 1e12, P: 1e15, E: 1e18,
-  Ki: 2 ** 10, Mi: 2 ** 20, Gi: 2 ** 30, Ti: 2 ** 40, Pi: 2 ** 50, Ei: 2 ** 60,
+  n: 1e-9,
+  u: 1e-6,
+  m: 1e-3,
+  k: 1e3,
+  M: 1e6,
+  G: 1e9,
+  T: 1e12,
+  P: 1e15,
+  E: 1e18,
+  Ki: 2 ** 10,
+  Mi: 2 ** 20,
+  Gi: 2 ** 30,
+  Ti: 2 ** 40,
+  Pi: 2 ** 50,
+  Ei: 2 ** 60,
 };
 
 /** Parses a Kubernetes quantity: `250m` is 0.25 and `1Ki` is 1024. An invalid one is 0. */
@@ -23,7 +36,8 @@ export function quantity(text: string | undefined): number {
   return Number.isFinite(value) ? value : 0;
 }
 
-export const cores = (value: number) => (value > 0 && value < 1 ? `${Number((value * 1000).toPrecision(3))}m` : String(Number(value.toFixed(2))));
+export const cores = (value: number) =>
+  value > 0 && value < 1 ? `${Number((value * 1000).toPrecision(3))}m` : String(Number(value.toFixed(2)));
 
 /** `cpu` is in cores, and `memory` in bytes. */
 export type ResourceUsage = { name: string; cpu: number; memory: number };
@@ -31,16 +45,24 @@ export type ResourceUsage = { name: string; cpu: number; memory: number };
 export type Sample = { time: number; total: ResourceUsage; heaviest: ResourceUsage[] };
 
 type Measured = { usage?: { cpu?: string; memory?: string } };
-type MetricsList = { items?: (Measured & { metadata?: { name?: string; namespace?: string }; containers?: Measured[] })[] };
+type MetricsList = {
+  items?: (Measured & { metadata?: { name?: string; namespace?: string }; containers?: Measured[] })[];
+};
 
 function sum(name: string, parts: readonly Omit<ResourceUsage, "name">[]): ResourceUsage {
-  return parts.reduce<ResourceUsage>((total, part) => ({ name, cpu: total.cpu + part.cpu, memory: total.memory + part.memory }), { name, cpu: 0, memory: 0 });
+  return parts.reduce<ResourceUsage>(
+    (total, part) => ({ name, cpu: total.cpu + part.cpu, memory: total.memory + part.memory }),
+    { name, cpu: 0, memory: 0 },
+  );
 }
 
 /** Returns the usage of each node or pod. A pod's name is `NAMESPACE/NAME`. */
 function usageOf({ items }: MetricsList): ResourceUsage[] {
   return (Array.isArray(items) ? items : []).map((item) => {
-    const parts = (Array.isArray(item.containers) ? item.containers : [item]).map(({ usage }) => ({ cpu: quantity(usage?.cpu), memory: quantity(usage?.memory) }));
+    const parts = (Array.isArray(item.containers) ? item.containers : [item]).map(({ usage }) => ({
+      cpu: quantity(usage?.cpu),
+      memory: quantity(usage?.memory),
+    }));
     return sum([item.metadata?.namespace, item.metadata?.name].map(textOf).filter(Boolean).join("/"), parts);
   });
 }
@@ -51,7 +73,10 @@ export function withSample(samples: readonly Sample[], time: number, list: Metri
   const top = (key: "cpu" | "memory") => objects.toSorted((a, b) => b[key] - a[key]).slice(0, MAX_RANKED);
   const recent = samples.filter((old) => old.time < time && old.time > time - (MAX_SAMPLES * POLL_MS) / 1000);
   if (objects.length === 0) return recent;
-  return [...recent, { time, total: sum("Total", objects), heaviest: [...new Set([...top("cpu"), ...top("memory")])] }].slice(-MAX_SAMPLES);
+  return [
+    ...recent,
+    { time, total: sum("Total", objects), heaviest: [...new Set([...top("cpu"), ...top("memory")])] },
+  ].slice(-MAX_SAMPLES);
 }
 
 const metricsPath = (plural: "nodes" | "pods", namespace: string | undefined) =>
@@ -62,7 +87,13 @@ export function usePodUsage(namespace: string | undefined, enabled: boolean) {
   const kube = useKube();
   return useQuery({
     queryKey: ["pod-usage", kube.base, namespace],
-    queryFn: async ({ signal }) => new Map(usageOf(await kube.request<MetricsList>(metricsPath("pods", namespace), { signal })).map((usage) => [usage.name, usage])),
+    queryFn: async ({ signal }) =>
+      new Map(
+        usageOf(await kube.request<MetricsList>(metricsPath("pods", namespace), { signal })).map((usage) => [
+          usage.name,
+          usage,
+        ]),
+      ),
     enabled,
     refetchInterval: POLL_MS,
   });

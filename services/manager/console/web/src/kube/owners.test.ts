@@ -32,6 +32,9 @@ test.each([
   ["a cycle", [owned("a", "root"), owned("root", "a")], "a:1"],
   ["a long chain", [..."abcdef"].map((uid, index) => owned(uid, "abcdef"[index - 1] ?? "root")), "a:1 b:2 c:3 d:4"],
 ])("the descendants in %s", (_, objects, expected) => {
-  const rows = descendants(owned("root"), objects.map((object) => ({ resource: "pods", object })));
+  const rows = descendants(
+    owned("root"),
+    objects.map((object) => ({ resource: "pods", object })),
+  );
   expect(rows.map(({ object, depth }) => `${object.metadata.name}:${depth}`).join(" ")).toBe(expected);
 });

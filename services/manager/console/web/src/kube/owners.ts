@@ -52,14 +52,27 @@ export function descendantTypes(resource: string): readonly string[] {
     case "services":
       return ["endpointslices.discovery.k8s.io"];
   }
-  return isCustom(resource) ? ["deployments.apps", "statefulsets.apps", "daemonsets.apps", "replicasets.apps", "cronjobs.batch", "jobs.batch", "pods", "services"] : [];
+  return isCustom(resource)
+    ? [
+        "deployments.apps",
+        "statefulsets.apps",
+        "daemonsets.apps",
+        "replicasets.apps",
+        "cronjobs.batch",
+        "jobs.batch",
+        "pods",
+        "services",
+      ]
+    : [];
 }
 
 /** Returns the objects below `root` in depth-first order, newest first. Each appears once, even if references form a cycle. */
 export function descendants(root: KubeObject, candidates: readonly TypedObject[]): TreeRow[] {
   const created = ({ object }: TypedObject) => object.metadata.creationTimestamp ?? "";
   const children = new Map<string, TypedObject[]>();
-  for (const candidate of candidates.toSorted((a, b) => (created(a) < created(b) ? 1 : -Number(created(a) > created(b))))) {
+  for (const candidate of candidates.toSorted((a, b) =>
+    created(a) < created(b) ? 1 : -Number(created(a) > created(b)),
+  )) {
     for (const { uid } of candidate.object.metadata.ownerReferences ?? []) {
       if (!children.get(uid)?.push(candidate)) children.set(uid, [candidate]);
     }

@@ -5,7 +5,10 @@ import type { KubeObject } from "./types";
 
 type Rule = { verbs?: string[]; apiGroups?: string[]; resources?: string[]; resourceNames?: string[] };
 export type RbacRole = KubeObject & { rules?: Rule[] | null };
-export type RbacBinding = KubeObject & { roleRef: { kind: string; name: string }; subjects?: { kind: string; name: string; namespace?: string }[] | null };
+export type RbacBinding = KubeObject & {
+  roleRef: { kind: string; name: string };
+  subjects?: { kind: string; name: string; namespace?: string }[] | null;
+};
 
 /** `resource` may include a subresource. `namespace` is empty for the whole cluster. */
 export type Action = { verb: string; group: string; resource: string; namespace: string };
@@ -19,7 +22,14 @@ export type Policy = {
 };
 
 /** `people` explains whom the subject stands for. `names` are the only objects that it may use, if there is a limit. */
-export type Grant = { subject: string; kind: string; people: string; via: string; binding?: RbacBinding; names: string[] };
+export type Grant = {
+  subject: string;
+  kind: string;
+  people: string;
+  via: string;
+  binding?: RbacBinding;
+  names: string[];
+};
 
 const knownGroups = new Map([
   ["system:masters", "Admins, in the console"],
@@ -35,18 +45,41 @@ const knownGroups = new Map([
 
 /** Returns `undefined` if no rule allows the action, the names that the rules are limited to, or else `[]`. */
 function allowedNames(rules: readonly Rule[], { verb, group, resource }: Action): string[] | undefined {
-  const has = (list: string[] | undefined, ...values: string[]) => list?.some((one) => one === "*" || values.includes(one));
-  const matching = rules.filter((rule) => has(rule.verbs, verb) && has(rule.apiGroups, group) && has(rule.resources, resource, resource.replace(/^[^/]*\//, "*/")));
+  const has = (list: string[] | undefined, ...values: string[]) =>
+    list?.some((one) => one === "*" || values.includes(one));
+  const matching = rules.filter(
+    (rule) =>
+      has(rule.verbs, verb) &&
+      has(rule.apiGroups, group) &&
+      has(rule.resources, resource, resource.replace(/^[^/]*\//, "*/")),
+  );
   if (matching.length === 0) return undefined;
-  return matching.some((rule) => !rule.resourceNames?.length) ? [] : matching.flatMap((rule) => rule.resourceNames ?? []);
+  return matching.some((rule) => !rule.resourceNames?.length)
+    ? []
+    : matching.flatMap((rule) => rule.resourceNames ?? []);
 }
 
 /** Returns people first, and the components of the system last. */
 export function whoCan(action: Action, { roles, bindings, entries, members }: Policy): Grant[] {
-  const rules = new Map(roles.map((role) => [`${role.metadata.namespace ?? ""}/${role.metadata.name}`, role.rules ?? []]));
+  const rules = new Map(
+    roles.map((role) => [`${role.metadata.namespace ?? ""}/${role.metadata.name}`, role.rules ?? []]),
+  );
   const emails = (role: string, except: readonly string[] = []) =>
-    members && (members.filter((one) => one.role === role && !except.includes(one.email.toLowerCase())).map((one) => one.email).join(", ") || "No member");
-  const grants: Grant[] = [{ subject: "Organization admins", kind: "Role", people: emails("admin") ?? "All admins", via: "Always full access", names: [] }];
+    members &&
+    (members
+      .filter((one) => one.role === role && !except.includes(one.email.toLowerCase()))
+      .map((one) => one.email)
+      .join(", ") ||
+      "No member");
+  const grants: Grant[] = [
+    {
+      subject: "Organization admins",
+      kind: "Role",
+      people: emails("admin") ?? "All admins",
+      via: "Always full access",
+      names: [],
+    },
+  ];
   const principals = entries.map((entry) => entry.principal.toLowerCase());
   for (const { name, principal, policy: given, namespaces = [] } of entries) {
     const role = principal.startsWith("role:") ? principal.slice("role:".length) : undefined;
@@ -54,20 +87,44 @@ export function whoCan(action: Action, { roles, bindings, entries, members }: Po
     const policy = (role ?? member?.role) === "viewer" ? "view" : given;
     const isClusterWide = namespaces.length === 0;
     if (!isClusterWide && !namespaces.includes(action.namespace)) continue;
-    const granted = [policy, ...(isClusterWide ? ["roadstead:viewers"] : [])].flatMap((clusterRole) => rules.get(`/${clusterRole}`) ?? []);
+    const granted = [policy, ...(isClusterWide ? ["roadstead:viewers"] : [])].flatMap(
+      (clusterRole) => rules.get(`/${clusterRole}`) ?? [],
+    );
     const names = isClusterWide && policy === "admin" ? [] : allowedNames(granted, action);
-    const ofRole = role === "cluster-token" ? knownGroups.get("roadstead:cluster-tokens") : role && (emails(role, principals) ?? `Each ${role} without an entry of their own`);
-    if (names) grants.push({ subject: principal, kind: role ? "Role" : "User", people: ofRole ?? (member ? `A member with the ${member.role} role` : ""), via: `Access entry ${name} (${policy})`, names });
+    const ofRole =
+      role === "cluster-token"
+        ? knownGroups.get("roadstead:cluster-tokens")
+        : role && (emails(role, principals) ?? `Each ${role} without an entry of their own`);
+    if (names)
+      grants.push({
+        subject: principal,
+        kind: role ? "Role" : "User",
+        people: ofRole ?? (member ? `A member with the ${member.role} role` : ""),
+        via: `Access entry ${name} (${policy})`,
+        names,
+      });
   }
   for (const binding of bindings) {
-    const { metadata: { name, namespace }, roleRef, subjects } = binding;
+    const {
+      metadata: { name, namespace },
+      roleRef,
+      subjects,
+    } = binding;
     if (namespace && namespace !== action.namespace) continue;
     const names = allowedNames(rules.get(`${roleRef.kind === "Role" ? namespace : ""}/${roleRef.name}`) ?? [], action);
     if (!names) continue;
     for (const subject of subjects ?? []) {
-      const text = subject.kind === "ServiceAccount" ? `${subject.namespace ?? namespace}/${subject.name}` : subject.name;
+      const text =
+        subject.kind === "ServiceAccount" ? `${subject.namespace ?? namespace}/${subject.name}` : subject.name;
       const people = (subject.kind === "Group" && knownGroups.get(subject.name)) || "";
-      grants.push({ subject: text, kind: subject.kind, people, via: `${name} (${roleRef.kind} ${roleRef.name})`, binding, names });
+      grants.push({
+        subject: text,
+        kind: subject.kind,
+        people,
+        via: `${name} (${roleRef.kind} ${roleRef.name})`,
+        binding,
+        names,
+      });
     }
   }
   const isSystem = (grant: Grant) => Number(!grant.people && /^(system:|kube-system\/)/.test(grant.subject));

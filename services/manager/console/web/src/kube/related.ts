@@ -6,10 +6,20 @@ import type { AnyObject } from "./types";
 export type Reference = { apiVersion: string; kind: string; namespace: string | undefined; name: string };
 
 /** Returns a pod itself, or the pod template of a workload. `resource` is the ID of the object's type. */
-export function podTemplate(resource: string, object: AnyObject): { metadata?: { labels?: Record<string, string> }; spec?: Record<string, any> } | undefined {
+export function podTemplate(
+  resource: string,
+  object: AnyObject,
+): { metadata?: { labels?: Record<string, string> }; spec?: Record<string, any> } | undefined {
   if (resource === "pods") return object;
   if (resource === "cronjobs.batch") return object.spec?.jobTemplate?.spec?.template;
-  const workloads = ["deployments.apps", "statefulsets.apps", "daemonsets.apps", "replicasets.apps", "replicationcontrollers", "jobs.batch"];
+  const workloads = [
+    "deployments.apps",
+    "statefulsets.apps",
+    "daemonsets.apps",
+    "replicasets.apps",
+    "replicationcontrollers",
+    "jobs.batch",
+  ];
   return workloads.includes(resource) ? object.spec?.template : undefined;
 }
 
@@ -23,7 +33,8 @@ export function selects(service: AnyObject, labels: Record<string, string> | und
 export function references(resource: string, object: AnyObject): Reference[] {
   const found = new Map<string, Reference>();
   const add = (kind: string, name: unknown, apiVersion = "v1", namespace = object.metadata.namespace) => {
-    if (typeof name === "string" && name) found.set(`${kind}/${namespace}/${name}`, { apiVersion, kind, namespace, name });
+    if (typeof name === "string" && name)
+      found.set(`${kind}/${namespace}/${name}`, { apiVersion, kind, namespace, name });
   };
   const pod = podTemplate(resource, object)?.spec;
   if (pod) {
@@ -46,7 +57,8 @@ export function references(resource: string, object: AnyObject): Reference[] {
   switch (resource) {
     case "ingresses.networking.k8s.io":
       add("Service", spec.defaultBackend?.service?.name);
-      for (const path of recordsOf(spec.rules).flatMap((rule) => recordsOf(rule.http?.paths))) add("Service", path.backend?.service?.name);
+      for (const path of recordsOf(spec.rules).flatMap((rule) => recordsOf(rule.http?.paths)))
+        add("Service", path.backend?.service?.name);
       for (const tls of recordsOf(spec.tls)) add("Secret", tls.secretName);
       add("IngressClass", spec.ingressClassName, "networking.k8s.io/v1");
       break;

@@ -20,7 +20,14 @@ export type DiscoveryList = {
     metadata?: { name?: string };
     versions?: {
       version: string;
-      resources?: { resource: string; responseKind?: { kind?: string }; scope?: string; verbs?: string[]; shortNames?: string[]; subresources?: { subresource: string }[] }[];
+      resources?: {
+        resource: string;
+        responseKind?: { kind?: string };
+        scope?: string;
+        verbs?: string[];
+        shortNames?: string[];
+        subresources?: { subresource: string }[];
+      }[];
     }[];
   }[];
 };
@@ -35,7 +42,10 @@ export function parseDiscovery(lists: readonly DiscoveryList[]): ApiResource[] {
         const id = group ? `${plural}.${group}` : plural;
         if (found.has(id) || !responseKind?.kind) continue;
         found.set(id, {
-          id, group, version, plural,
+          id,
+          group,
+          version,
+          plural,
           apiVersion: group ? `${group}/${version}` : version,
           kind: responseKind.kind,
           namespaced: scope === "Namespaced",
@@ -50,7 +60,10 @@ export function parseDiscovery(lists: readonly DiscoveryList[]): ApiResource[] {
 }
 
 /** Finds the type of an object or a reference. The result has the preferred version, which may differ from theirs. */
-export function findKind(resources: readonly ApiResource[], of: { apiVersion?: string | undefined; kind?: string | undefined }): ApiResource | undefined {
+export function findKind(
+  resources: readonly ApiResource[],
+  of: { apiVersion?: string | undefined; kind?: string | undefined },
+): ApiResource | undefined {
   const group = of.apiVersion?.includes("/") ? of.apiVersion.split("/")[0] : "";
   return resources.find((one) => one.group === group && one.kind === of.kind);
 }
@@ -62,7 +75,11 @@ export function findKind(resources: readonly ApiResource[], of: { apiVersion?: s
 export const segment = (text: string) => encodeURIComponent(/^\.{0,2}$/.test(text) ? "%" : text);
 
 /** Returns the path of a collection, or of one object. Without `namespace`, a collection spans all namespaces. */
-export function resourcePath(resource: Pick<ApiResource, "group" | "version" | "plural" | "namespaced">, namespace?: string, name?: string): string {
+export function resourcePath(
+  resource: Pick<ApiResource, "group" | "version" | "plural" | "namespaced">,
+  namespace?: string,
+  name?: string,
+): string {
   const root = resource.group ? ["apis", resource.group] : ["api"];
   const scope = resource.namespaced && namespace ? ["namespaces", namespace] : [];
   return `/${[...root, resource.version, ...scope, resource.plural, ...(name === undefined ? [] : [name])].map(segment).join("/")}`;
@@ -76,7 +93,10 @@ export function pluralTitle({ kind, plural }: Pick<ApiResource, "kind" | "plural
   return [...plural].map((letter, index) => (kind[index]?.toLowerCase() === letter ? kind[index] : letter)).join("");
 }
 
-export type LabelSelector = { matchLabels?: Record<string, string>; matchExpressions?: { key: string; operator: string; values?: string[] }[] };
+export type LabelSelector = {
+  matchLabels?: Record<string, string>;
+  matchExpressions?: { key: string; operator: string; values?: string[] }[];
+};
 
 /** Returns the text for the `labelSelector` parameter, not yet URL-encoded. */
 export function selectorText({ matchLabels, matchExpressions }: LabelSelector): string {

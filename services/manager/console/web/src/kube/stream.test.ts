@@ -47,6 +47,8 @@ test("the stream is canceled when the consumer stops", async () => {
 });
 
 test("a broken connection is reported in plain words", async () => {
-  const broken = new ReadableStream<Uint8Array>({ pull: (controller) => controller.error(new TypeError("network error")) });
+  const broken = new ReadableStream<Uint8Array>({
+    pull: (controller) => controller.error(new TypeError("network error")),
+  });
   await expect(lines(broken).next()).rejects.toMatchObject({ status: 0, title: "Connection lost" });
 });

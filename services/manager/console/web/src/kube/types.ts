@@ -20,7 +20,13 @@ export type KubeObject = { apiVersion?: string; kind?: string; metadata: Metadat
 /** An object of any kind. The fields of a custom resource can have any type, so convert them with `String` to show them. */
 export type AnyObject = KubeObject & { [field: string]: any };
 
-export type Condition = { type: string; status: string; reason?: string; message?: string; lastTransitionTime?: string };
+export type Condition = {
+  type: string;
+  status: string;
+  reason?: string;
+  message?: string;
+  lastTransitionTime?: string;
+};
 
 export type Node = KubeObject & {
   spec?: { unschedulable?: boolean; taints?: { key: string; value?: string; effect: string }[]; providerID?: string };

@@ -33,7 +33,14 @@ export function workloadRows(objects: Partial<Record<WorkloadType, readonly AnyO
   const row = (resource: WorkloadType, object: AnyObject, pods: readonly Pod[]): WorkloadRow => {
     const ownStatus = objectStatus(resource, object);
     const failing = ownStatus?.tone === "busy" ? pods.find((pod) => podStatus(pod).tone === "bad") : undefined;
-    return { resource, kind: WORKLOAD_KINDS[resource], object, pods, ownStatus, status: failing ? podStatus(failing) : ownStatus };
+    return {
+      resource,
+      kind: WORKLOAD_KINDS[resource],
+      object,
+      pods,
+      ownStatus,
+      status: failing ? podStatus(failing) : ownStatus,
+    };
   };
 
   const rows: WorkloadRow[] = [];

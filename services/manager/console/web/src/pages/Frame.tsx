@@ -42,7 +42,17 @@ type Props<Access> = {
 
 const activeOptions = { exact: true, includeSearch: false };
 
-export function Frame<Access>({ name, root, path, sections, access, search = {}, notes, instead, children }: Props<Access>) {
+export function Frame<Access>({
+  name,
+  root,
+  path,
+  sections,
+  access,
+  search = {},
+  notes,
+  instead,
+  children,
+}: Props<Access>) {
   const url = useUrlBelow(root.split("/").length - 1);
   const [isMenuOpen, setMenuOpen] = useState(false);
   const allowed = allowedSections(sections, access);
@@ -53,7 +63,13 @@ export function Frame<Access>({ name, root, path, sections, access, search = {},
   const isTitled = position?.isTab === true;
 
   const link = (page: PageEntry<Access>, isCurrent: boolean, content: ReactNode) => (
-    <Link key={page.path} to={pageUrl(root, page.path)} search={search} activeOptions={activeOptions} aria-current={isCurrent ? "page" : undefined}>
+    <Link
+      key={page.path}
+      to={pageUrl(root, page.path)}
+      search={search}
+      activeOptions={activeOptions}
+      aria-current={isCurrent ? "page" : undefined}
+    >
       {content}
     </Link>
   );
@@ -69,16 +85,26 @@ export function Frame<Access>({ name, root, path, sections, access, search = {},
 
   const missing = (
     <Empty title={position ? "You have no access to this page" : "Page not found"}>
-      <p>{position ? "Ask an admin of the organization if you need it." : "The link may be out of date."} The side bar has the pages that you can open.</p>
+      <p>
+        {position ? "Ask an admin of the organization if you need it." : "The link may be out of date."} The side bar
+        has the pages that you can open.
+      </p>
     </Empty>
   );
   const Page = position?.page.Page;
-  const page = instead ?? (!isAllowed ? missing : Page && url === position.page.path ? <Page key={path} path={path} /> : children);
+  const page =
+    instead ?? (!isAllowed ? missing : Page && url === position.page.path ? <Page key={path} path={path} /> : children);
   return (
     <div className="with-sidebar">
       <title>{[position?.page.title, name, "Roadstead"].filter(Boolean).join(" · ")}</title>
       <MenuSlot.Fill>
-        <Button variant="quiet" icon="menu" aria-label="Menu" aria-expanded={isMenuOpen} onClick={() => setMenuOpen(!isMenuOpen)} />
+        <Button
+          variant="quiet"
+          icon="menu"
+          aria-label="Menu"
+          aria-expanded={isMenuOpen}
+          onClick={() => setMenuOpen(!isMenuOpen)}
+        />
       </MenuSlot.Fill>
       <div className={isMenuOpen ? "sidebar open" : "sidebar"}>
         <nav aria-label={`Pages of ${name}`} onClick={() => setMenuOpen(false)}>

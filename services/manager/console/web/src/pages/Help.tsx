@@ -12,7 +12,16 @@ export function Help() {
       <h1>Help and downloads</h1>
       <Loaded query={useClients()} label="the downloads">
         {(clients) => {
-          const { version, files, install_command, provider_source, module_source, checksums_path, signature_path, documentation_url } = clients;
+          const {
+            version,
+            files,
+            install_command,
+            provider_source,
+            module_source,
+            checksums_path,
+            signature_path,
+            documentation_url,
+          } = clients;
           const programs = files.filter((file) => file.program === "cli");
           return (
             <>
@@ -52,19 +61,24 @@ export function Help() {
                     </Table>
                     {checksums_path && signature_path && (
                       <p className="hint">
-                        The operator has signed these files: <a href={checksums_path}>checksums</a>, <a href={signature_path}>signature</a>.
+                        The operator has signed these files: <a href={checksums_path}>checksums</a>,{" "}
+                        <a href={signature_path}>signature</a>.
                       </p>
                     )}
                   </div>
                 ) : (
-                  <Note>The operator has not published the CLI. You can still use kubectl: Connect, on a cluster's page, downloads a kubeconfig.</Note>
+                  <Note>
+                    The operator has not published the CLI. You can still use kubectl: Connect, on a cluster's page,
+                    downloads a kubeconfig.
+                  </Note>
                 )}
               </Card>
               <Card title="Terraform and OpenTofu">
                 {provider_source ? (
                   <div className="stack">
                     <p>
-                      With this configuration, <code>terraform init</code> or <code>tofu init</code> gets the provider from this service. Put an API token in <code>ROADSTEAD_TOKEN</code>.
+                      With this configuration, <code>terraform init</code> or <code>tofu init</code> gets the provider
+                      from this service. Put an API token in <code>ROADSTEAD_TOKEN</code>.
                     </p>
                     <CopyBlock label="the provider configuration" text={providerBlock(provider_source)} />
                     {module_source && (

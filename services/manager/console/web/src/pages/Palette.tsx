@@ -28,27 +28,55 @@ const MAX_RESULTS = 40;
 const MAX_CLUSTERS = 10;
 const MAX_NAMESPACES = 10;
 const MAX_OBJECTS_PER_TYPE = "5000";
-const SEARCHED = ["deployments.apps", "statefulsets.apps", "daemonsets.apps", "cronjobs.batch", "jobs.batch", "services", "ingresses.networking.k8s.io", "configmaps", "secrets", "persistentvolumeclaims", "pods", "nodes", "namespaces"];
+const SEARCHED = [
+  "deployments.apps",
+  "statefulsets.apps",
+  "daemonsets.apps",
+  "cronjobs.batch",
+  "jobs.batch",
+  "services",
+  "ingresses.networking.k8s.io",
+  "configmaps",
+  "secrets",
+  "persistentvolumeclaims",
+  "pods",
+  "nodes",
+  "namespaces",
+];
 
 function pagesOf<Access>(sections: readonly Section<Access>[], access: Access, root: string, area: string): Entry[] {
   return allowedSections(sections, access).flatMap((section) =>
-    section.pages.map(({ title, path, keywords }) => ({ text: title, hint: title === section.title ? area : `${section.title} · ${area}`, keywords, target: pageUrl(root, path) })),
+    section.pages.map(({ title, path, keywords }) => ({
+      text: title,
+      hint: title === section.title ? area : `${section.title} · ${area}`,
+      keywords,
+      target: pageUrl(root, path),
+    })),
   );
 }
 
 export default function Palette({ onClose }: { onClose: () => void }) {
   const identity = useIdentity();
   const { org = "", cluster } = useParams({ strict: false });
-  const isAdmitted = org !== "" && !identity.memberships.some((one) => one.organization === org && one.unmet_requirement);
+  const isAdmitted =
+    org !== "" && !identity.memberships.some((one) => one.organization === org && one.unmet_requirement);
   const permissions = useQuery({ ...permissionsQuery(calls.org(org)), enabled: isAdmitted }).data;
   const rights = permissions && rightsOf(org, permissions);
   const entries: Entry[] = [
     ...(rights ? pagesOf(organizationSections, rights, `/o/${segment(org)}`, org) : []),
-    ...identity.memberships.map(({ organization }) => ({ text: organization, hint: "Organization", target: `/o/${segment(organization)}` })),
+    ...identity.memberships.map(({ organization }) => ({
+      text: organization,
+      hint: "Organization",
+      target: `/o/${segment(organization)}`,
+    })),
     ...(identity.operator ? pagesOf(adminSections, null, "/admin", "Admin") : []),
     ...pagesOf(accountSections, identity, "/account", "Your account"),
     { text: "Help and downloads", hint: "Page", keywords: "cli terraform documentation install", target: "/help" },
-    ...(["light", "dark", "system"] as const).map((theme) => ({ text: `Use the ${theme} theme`, hint: "Command", target: () => applyTheme(theme) })),
+    ...(["light", "dark", "system"] as const).map((theme) => ({
+      text: `Use the ${theme} theme`,
+      hint: "Command",
+      target: () => applyTheme(theme),
+    })),
   ];
   const [text, setText] = useState("");
   const props = { text, setText, entries, onClose };
@@ -57,7 +85,11 @@ export default function Palette({ onClose }: { onClose: () => void }) {
       <Dialog.Portal>
         <Dialog.Backdrop className="backdrop" />
         <Dialog.Popup className="dialog palette" aria-label="Command palette">
-          {rights?.can("watch_events") ? <OrganizationResults rights={rights} current={cluster} {...props} /> : <Results {...props} />}
+          {rights?.can("watch_events") ? (
+            <OrganizationResults rights={rights} current={cluster} {...props} />
+          ) : (
+            <Results {...props} />
+          )}
         </Dialog.Popup>
       </Dialog.Portal>
     </Dialog.Root>
@@ -66,7 +98,11 @@ export default function Palette({ onClose }: { onClose: () => void }) {
 
 /** Finds out what the user may read in a cluster. The palette asks for nothing else, so it leaves no refusal in the audit log. */
 async function loadAccess(cache: QueryClient, outer: Rights, cluster: Cluster) {
-  const { can } = rightsOf(outer.org, await cache.ensureQueryData(permissionsQuery(calls.cluster(outer.org, cluster.id))), outer);
+  const { can } = rightsOf(
+    outer.org,
+    await cache.ensureQueryData(permissionsQuery(calls.cluster(outer.org, cluster.id))),
+    outer,
+  );
   const kube = new KubeCluster(calls.proxyUrl(outer.org, cluster.id));
   const isReadable = can("proxy") && !cluster.hibernation;
   const own = can("update_cluster") ? [] : await cache.ensureQueryData(ownNamespacesQuery(outer.org, cluster.id));
@@ -75,28 +111,58 @@ async function loadAccess(cache: QueryClient, outer: Rights, cluster: Cluster) {
 
   /** Returns the namespaces in which to list a type. `undefined` stands for all. */
   const listableIn = ({ group, plural, namespaced }: ApiResource) => {
-    const allowed = scopes.filter((namespace, index) => (namespaced || !namespace) && isAllowed(rules[index], "list", group, plural));
+    const allowed = scopes.filter(
+      (namespace, index) => (namespaced || !namespace) && isAllowed(rules[index], "list", group, plural),
+    );
     return allowed.includes(undefined) ? [undefined] : allowed;
   };
-  const types = isReadable ? (await cache.ensureQueryData(discoveryQuery(kube))).filter((type) => type.verbs.includes("list") && listableIn(type).length > 0) : [];
-  const kubeRights = (verb: string, group: string, resource: string) => isAllowed(rules[own.length > 0 ? 1 : 0], verb, group, resource);
-  return { kube, types, listableIn, pages: { can, wholeCluster: own.length === 0, kube: kubeRights, history: can("restore_cluster") } };
+  const types = isReadable
+    ? (await cache.ensureQueryData(discoveryQuery(kube))).filter(
+        (type) => type.verbs.includes("list") && listableIn(type).length > 0,
+      )
+    : [];
+  const kubeRights = (verb: string, group: string, resource: string) =>
+    isAllowed(rules[own.length > 0 ? 1 : 0], verb, group, resource);
+  return {
+    kube,
+    types,
+    listableIn,
+    pages: { can, wholeCluster: own.length === 0, kube: kubeRights, history: can("restore_cluster") },
+  };
 }
 
-type ResultsProps = { text: string; setText: (text: string) => void; entries: Entry[]; onClose: () => void; status?: string };
+type ResultsProps = {
+  text: string;
+  setText: (text: string) => void;
+  entries: Entry[];
+  onClose: () => void;
+  status?: string;
+};
 
 /** Adds an organization's clusters and their objects. It searches no sleeping cluster besides the current one, because that would wake it. */
-function OrganizationResults({ rights, current, entries, ...rest }: ResultsProps & { rights: Rights; current: string | undefined }) {
+function OrganizationResults({
+  rights,
+  current,
+  entries,
+  ...rest
+}: ResultsProps & { rights: Rights; current: string | undefined }) {
   const clusters = byName(useLive(rights.org).shown.clusters);
   const url = (cluster: Cluster) => `/o/${segment(rights.org)}/clusters/${segment(cluster.name)}`;
   const here = clusters.find((one) => one.state === "ready" && (one.name === current || one.id === current));
-  const access = useQuery({ queryKey: ["palette-access", here?.id], queryFn: ({ client }) => (here ? loadAccess(client, rights, here) : null) }).data;
+  const access = useQuery({
+    queryKey: ["palette-access", here?.id],
+    queryFn: ({ client }) => (here ? loadAccess(client, rights, here) : null),
+  }).data;
 
   const search = async (cluster: Cluster, { client, signal }: QueryFunctionContext) => {
     const { kube, types, listableIn } = await loadAccess(client, rights, cluster);
     const list = async (resource: ApiResource, scope: string | undefined): Promise<Entry[]> => {
       const accept = "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1";
-      const { items } = await kube.request<{ items?: KubeObject[] }>(resourcePath(resource, scope), { accept, signal, query: { limit: MAX_OBJECTS_PER_TYPE } });
+      const { items } = await kube.request<{ items?: KubeObject[] }>(resourcePath(resource, scope), {
+        accept,
+        signal,
+        query: { limit: MAX_OBJECTS_PER_TYPE },
+      });
       return (items ?? []).map(({ metadata: { name, namespace } }) => ({
         text: name,
         hint: [resource.kind, namespace, cluster.name].filter(Boolean).join(" · "),
@@ -104,19 +170,42 @@ function OrganizationResults({ rights, current, entries, ...rest }: ResultsProps
       }));
     };
     const searchedTypes = SEARCHED.flatMap((id) => types.filter((type) => type.id === id));
-    const lists = await Promise.allSettled(searchedTypes.flatMap((type) => listableIn(type).map((scope) => list(type, scope))));
+    const lists = await Promise.allSettled(
+      searchedTypes.flatMap((type) => listableIn(type).map((scope) => list(type, scope))),
+    );
     return lists.flatMap((one) => (one.status === "fulfilled" ? one.value : []));
   };
   const others = clusters.filter((one) => one !== here && one.state === "ready" && one.activity !== "hibernated");
   const searched = rest.text.trim().length < 2 ? [] : [...(here ? [here] : []), ...others].slice(0, MAX_CLUSTERS);
   const objects = useQueries({
-    queries: searched.map((cluster) => ({ queryKey: ["palette", cluster.id], gcTime: 60_000, retry: false, queryFn: (context: QueryFunctionContext) => search(cluster, context) })),
+    queries: searched.map((cluster) => ({
+      queryKey: ["palette", cluster.id],
+      gcTime: 60_000,
+      retry: false,
+      queryFn: (context: QueryFunctionContext) => search(cluster, context),
+    })),
   });
 
   const pages = here && access ? pagesOf(clusterSections, access.pages, url(here), here.name) : [];
-  const types = (here && access?.types.map((type) => ({ text: pluralTitle(type), hint: type.apiVersion, keywords: type.shortNames.join(" "), target: `${url(here)}/resources/${segment(type.id)}` }))) ?? [];
-  const all = [...pages, ...types, ...clusters.map((cluster) => ({ text: cluster.name, hint: "Cluster", target: url(cluster) })), ...entries, ...objects.flatMap((query) => query.data ?? [])];
-  const status = objects.some((query) => query.isPending) ? "Searching objects…" : `Searched objects in ${objects.filter((query) => query.isSuccess).length} of ${clusters.length} clusters.`;
+  const types =
+    (here &&
+      access?.types.map((type) => ({
+        text: pluralTitle(type),
+        hint: type.apiVersion,
+        keywords: type.shortNames.join(" "),
+        target: `${url(here)}/resources/${segment(type.id)}`,
+      }))) ??
+    [];
+  const all = [
+    ...pages,
+    ...types,
+    ...clusters.map((cluster) => ({ text: cluster.name, hint: "Cluster", target: url(cluster) })),
+    ...entries,
+    ...objects.flatMap((query) => query.data ?? []),
+  ];
+  const status = objects.some((query) => query.isPending)
+    ? "Searching objects…"
+    : `Searched objects in ${objects.filter((query) => query.isSuccess).length} of ${clusters.length} clusters.`;
   return <Results {...rest} entries={all} {...(searched.length > 0 && { status })} />;
 }
 
@@ -126,7 +215,9 @@ function Results({ text, setText, entries, onClose, status }: ResultsProps) {
   const [position, setPosition] = useState(0);
   const phrase = text.trim().toLowerCase();
   const terms = phrase.split(/\s+/);
-  const matches = entries.filter((entry) => terms.every((term) => `${entry.text} ${entry.hint} ${entry.keywords ?? ""}`.toLowerCase().includes(term)));
+  const matches = entries.filter((entry) =>
+    terms.every((term) => `${entry.text} ${entry.hint} ${entry.keywords ?? ""}`.toLowerCase().includes(term)),
+  );
   const rank = ({ text }: Entry) => (text.toLowerCase() === phrase ? 0 : text.toLowerCase().startsWith(phrase) ? 1 : 2);
   const shown = matches.sort((a, b) => rank(a) - rank(b)).slice(0, MAX_RESULTS);
   const active = Math.min(position, shown.length - 1);
@@ -140,7 +231,8 @@ function Results({ text, setText, entries, onClose, status }: ResultsProps) {
   };
   const onKeyDown = (event: KeyboardEvent) => {
     if (event.key === "Enter" && shown[active]) choose(shown[active]);
-    else if (event.key === "ArrowDown" || event.key === "ArrowUp") setPosition((active + (event.key === "ArrowUp" ? shown.length - 1 : 1)) % Math.max(1, shown.length));
+    else if (event.key === "ArrowDown" || event.key === "ArrowUp")
+      setPosition((active + (event.key === "ArrowUp" ? shown.length - 1 : 1)) % Math.max(1, shown.length));
     else return;
     event.preventDefault();
   };
@@ -165,7 +257,14 @@ function Results({ text, setText, entries, onClose, status }: ResultsProps) {
       />
       <div role="listbox" id={id} aria-label="Results" hidden={shown.length === 0}>
         {shown.map((entry, index) => (
-          <div key={index} role="option" id={`${id}-${index}`} aria-selected={index === active} onClick={() => choose(entry)} onPointerMove={() => setPosition(index)}>
+          <div
+            key={index}
+            role="option"
+            id={`${id}-${index}`}
+            aria-selected={index === active}
+            onClick={() => choose(entry)}
+            onPointerMove={() => setPosition(index)}
+          >
             <span>{entry.text}</span> <span className="hint">{entry.hint}</span>
           </div>
         ))}

@@ -28,8 +28,9 @@ export function QuarantineNote({ org, cluster }: { org: string; cluster: Cluster
     <Note tone="bad">
       <div className="operation">
         <span>
-          This cluster is quarantined, because {reason(quarantine)}. It {cluster.effective_isolation === "dedicated" ? "runs on" : "moves to"}{" "}
-          dedicated cells, and stays there until the operator ends the quarantine.
+          This cluster is quarantined, because {reason(quarantine)}. It{" "}
+          {cluster.effective_isolation === "dedicated" ? "runs on" : "moves to"} dedicated cells, and stays there until
+          the operator ends the quarantine.
         </span>
         {operator && quarantine.cause !== "organization" && <Release org={org} id={cluster.id} name={cluster.name} />}
       </div>

@@ -20,11 +20,22 @@ export const refreshResources = () => queryClient.invalidateQueries({ queryKey: 
 
 /** Loads the object at a REST path. Without a path, it loads nothing. */
 export const useResource = <T,>(path: string | undefined, refetchInterval: number | false = false) =>
-  useQuery({ queryKey: ["resource", path], queryFn: () => request<T>(path ?? ""), enabled: path !== undefined, refetchInterval });
+  useQuery({
+    queryKey: ["resource", path],
+    queryFn: () => request<T>(path ?? ""),
+    enabled: path !== undefined,
+    refetchInterval,
+  });
 
 /** Loads the collection at a REST path. Without a path, it loads nothing. */
 export const useResources = <T,>(path: string | undefined, refetchInterval: number | false = false) =>
-  useQuery({ queryKey: ["resource", path, "items"], queryFn: () => all<T>(path ?? ""), enabled: path !== undefined, staleTime: 0, refetchInterval });
+  useQuery({
+    queryKey: ["resource", path, "items"],
+    queryFn: () => all<T>(path ?? ""),
+    enabled: path !== undefined,
+    staleTime: 0,
+    refetchInterval,
+  });
 
 export type SettingsProps<T> = {
   title: string;
@@ -42,7 +53,18 @@ export type SettingsProps<T> = {
 type SavedObject<T> = { object: T; path: string; onSave: (patch: Json) => Promise<void> };
 
 /** Shows the values that are in force, and edits them in a dialog. */
-export function SettingsCard<T extends object>({ title, description, fields, facts, editable, review, children, object, path, onSave }: SettingsProps<T> & SavedObject<T>) {
+export function SettingsCard<T extends object>({
+  title,
+  description,
+  fields,
+  facts,
+  editable,
+  review,
+  children,
+  object,
+  path,
+  onSave,
+}: SettingsProps<T> & SavedObject<T>) {
   const save = async (patch: Json) => {
     if (Object.keys(patch).length === 0) return;
     await onSave(patch);
@@ -53,7 +75,17 @@ export function SettingsCard<T extends object>({ title, description, fields, fac
       Edit
     </Button>
   );
-  const edit = <EditDialog title={title} trigger={trigger} fields={fields} object={object} review={review} reload={() => request(path)} onSave={save} />;
+  const edit = (
+    <EditDialog
+      title={title}
+      trigger={trigger}
+      fields={fields}
+      object={object}
+      review={review}
+      reload={() => request(path)}
+      onSave={save}
+    />
+  );
   return (
     <Card title={title} description={description} actions={editable && edit}>
       {children}
@@ -107,7 +139,23 @@ type TableProps<T> = {
 
 /** Lists a collection, with dialogs that create, edit and delete its items. */
 export function ResourceTable<T extends object>(props: TableProps<T>) {
-  const { title, description, isPage, noun, empty, path, only, id, nameOf = id, columns, fields, initial = {}, editable, actions, allowed } = props;
+  const {
+    title,
+    description,
+    isPage,
+    noun,
+    empty,
+    path,
+    only,
+    id,
+    nameOf = id,
+    columns,
+    fields,
+    initial = {},
+    editable,
+    actions,
+    allowed,
+  } = props;
   const deletion = allowed?.delete === false ? undefined : props.deletion;
   const query = useResources<T>(path, REFRESH_MS);
   const [secret, setSecret] = useState<string>();
@@ -130,7 +178,11 @@ export function ResourceTable<T extends object>(props: TableProps<T>) {
         {changeable && (
           <EditDialog
             title={`Edit ${subject}`}
-            trigger={<Button variant="quiet" icon="edit" aria-label={`Edit ${subject}`}>Edit</Button>}
+            trigger={
+              <Button variant="quiet" icon="edit" aria-label={`Edit ${subject}`}>
+                Edit
+              </Button>
+            }
             fields={changeable}
             object={item}
             reload={() => request(`${path}/${encodeURIComponent(id(item))}`)}
@@ -140,7 +192,11 @@ export function ResourceTable<T extends object>(props: TableProps<T>) {
         {deletion && (
           <ConfirmDialog
             title={`Delete ${subject}?`}
-            trigger={<Button variant="quiet" icon="trash" aria-label={`Delete ${subject}`}>Delete</Button>}
+            trigger={
+              <Button variant="quiet" icon="trash" aria-label={`Delete ${subject}`}>
+                Delete
+              </Button>
+            }
             confirm="Delete"
             onConfirm={() => change(item, { method: "DELETE" })}
           >
@@ -157,7 +213,17 @@ export function ResourceTable<T extends object>(props: TableProps<T>) {
       <Table label={title} head={[...columns.map(([name]) => name), ...(hasActions ? [""] : [])]}>
         {items.map((item) => (
           <tr key={id(item)}>
-            {columns.map(([name, cell], index) => (index === 0 ? <th key={name} scope="row">{cell(item)}</th> : <td key={name} className="wrap">{cell(item)}</td>))}
+            {columns.map(([name, cell], index) =>
+              index === 0 ? (
+                <th key={name} scope="row">
+                  {cell(item)}
+                </th>
+              ) : (
+                <td key={name} className="wrap">
+                  {cell(item)}
+                </td>
+              ),
+            )}
             {hasActions && rowActions(item)}
           </tr>
         ))}
@@ -165,8 +231,14 @@ export function ResourceTable<T extends object>(props: TableProps<T>) {
     );
   };
 
-  const trigger = <Button variant={isPage ? "primary" : "plain"} icon="plus">Add {noun}</Button>;
-  const add = fields && allowed?.create !== false && <EditDialog title={`Add ${noun}`} trigger={trigger} submit="Add" fields={fields} object={initial} onSave={create} />;
+  const trigger = (
+    <Button variant={isPage ? "primary" : "plain"} icon="plus">
+      Add {noun}
+    </Button>
+  );
+  const add = fields && allowed?.create !== false && (
+    <EditDialog title={`Add ${noun}`} trigger={trigger} submit="Add" fields={fields} object={initial} onSave={create} />
+  );
   const content = (
     <>
       {secret && <SecretNote title="Copy the secret now." label="the secret" text={secret} />}

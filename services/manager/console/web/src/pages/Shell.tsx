@@ -75,7 +75,13 @@ function SearchButton() {
   }, []);
   return (
     <>
-      <Button icon="search" className="search" aria-label="Search" aria-keyshortcuts="Control+K Meta+K" onClick={() => setOpen(true)}>
+      <Button
+        icon="search"
+        className="search"
+        aria-label="Search"
+        aria-keyshortcuts="Control+K Meta+K"
+        onClick={() => setOpen(true)}
+      >
         <span>Search</span>
         <kbd aria-hidden data-keys={navigator.userAgent.includes("Mac") ? "⌘K" : "Ctrl K"} />
       </Button>
@@ -99,7 +105,11 @@ type SwitcherProps = {
 export function Switcher({ noun, current, names, urlOf, all }: SwitcherProps) {
   const navigate = useNavigate();
   const shown = all ? names.slice(0, MAX_SWITCHER_ENTRIES) : names;
-  const entries: MenuEntry[] = shown.map((name) => ({ text: name, checked: name === current, onSelect: () => void navigate({ to: urlOf(name) }) }));
+  const entries: MenuEntry[] = shown.map((name) => ({
+    text: name,
+    checked: name === current,
+    onSelect: () => void navigate({ to: urlOf(name) }),
+  }));
   if (all) entries.push("separator", { text: all.text, onSelect: () => void navigate({ to: all.url }) });
   const trigger = (
     <Button variant="quiet" className="switcher">
@@ -116,7 +126,15 @@ function OrganizationSwitcher() {
   const all = useQuery({ ...organizationsQuery, enabled: operator });
   const names = operator ? (all.data ?? []).map((one) => one.name) : memberships.map((one) => one.organization);
   if (names.length === 0 && !org) return null;
-  return <Switcher noun="Organization" current={org} names={names} urlOf={(name) => `/o/${name}`} all={operator ? { text: "All organizations", url: "/admin/organizations" } : undefined} />;
+  return (
+    <Switcher
+      noun="Organization"
+      current={org}
+      names={names}
+      urlOf={(name) => `/o/${name}`}
+      all={operator ? { text: "All organizations", url: "/admin/organizations" } : undefined}
+    />
+  );
 }
 
 const themes: readonly { value: Theme; text: string }[] = [

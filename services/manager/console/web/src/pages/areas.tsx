@@ -16,13 +16,28 @@ import { Frame, useUrlBelow } from "./Frame";
 import { allowedSections, pageUrl } from "./navigation";
 import { organizationSections } from "./organization/sections";
 
-export const AccountArea = () => <Frame name="your account" root="/account" path="/session" sections={accountSections} access={useIdentity()} />;
+export const AccountArea = () => (
+  <Frame name="your account" root="/account" path="/session" sections={accountSections} access={useIdentity()} />
+);
 
-export const AdminArea = () => (useIdentity().operator ? <Frame name="Admin" root="/admin" path="/fleet" sections={adminSections} access={null} /> : <NotFound />);
+export const AdminArea = () =>
+  useIdentity().operator ? (
+    <Frame name="Admin" root="/admin" path="/fleet" sections={adminSections} access={null} />
+  ) : (
+    <NotFound />
+  );
 
 export function OrganizationArea() {
   const rights = useRights();
-  return <Frame name={rights.org} root={`/o/${rights.org}`} path={calls.org(rights.org)} sections={organizationSections} access={rights} />;
+  return (
+    <Frame
+      name={rights.org}
+      root={`/o/${rights.org}`}
+      path={calls.org(rights.org)}
+      sections={organizationSections}
+      access={rights}
+    />
+  );
 }
 
 /** Opens the first page that the user's role allows. */
@@ -48,17 +63,28 @@ export function OrganizationLayout() {
   const membership = useIdentity().memberships.find((one) => one.organization === org);
   const query = useQuery({ ...permissionsQuery(calls.org(org)), enabled: !membership?.unmet_requirement });
   const rights = useMemo(() => query.data && rightsOf(org, query.data), [org, query.data]);
-  if (membership?.unmet_requirement) return <UnmetRequirement org={org} requirement={membership.unmet_requirement} isAdmin={membership.role === "admin"} />;
+  if (membership?.unmet_requirement)
+    return (
+      <UnmetRequirement org={org} requirement={membership.unmet_requirement} isAdmin={membership.role === "admin"} />
+    );
   if (!rights) {
     const retry = <Button onClick={() => void query.refetch()}>Try again</Button>;
-    return <main id="content">{query.error ? <ProblemNote error={asApiError(query.error)} action={retry} /> : <Loading label={org} />}</main>;
+    return (
+      <main id="content">
+        {query.error ? <ProblemNote error={asApiError(query.error)} action={retry} /> : <Loading label={org} />}
+      </main>
+    );
   }
 
   const pages = <Outlet key={org} />;
-  return <RightsContext value={rights}>{rights.can("watch_events") ? <Live org={org}>{pages}</Live> : pages}</RightsContext>;
+  return (
+    <RightsContext value={rights}>{rights.can("watch_events") ? <Live org={org}>{pages}</Live> : pages}</RightsContext>
+  );
 }
 
-const SecurityPolicy = lazy(() => import("./organization/SecurityPolicy").then(({ PolicyCard }) => ({ default: PolicyCard })));
+const SecurityPolicy = lazy(() =>
+  import("./organization/SecurityPolicy").then(({ PolicyCard }) => ({ default: PolicyCard })),
+);
 
 function UnmetRequirement({ org, requirement, isAdmin }: { org: string; requirement: string; isAdmin: boolean }) {
   const isPolicyPage = useUrlBelow(2) === "security";
@@ -84,7 +110,8 @@ function UnmetRequirement({ org, requirement, isAdmin }: { org: string; requirem
           </a>
           {isAdmin && (
             <p>
-              If it does not work, an admin with a second factor can <a href={`/o/${org}/security`}>change the security policy</a>.
+              If it does not work, an admin with a second factor can{" "}
+              <a href={`/o/${org}/security`}>change the security policy</a>.
             </p>
           )}
         </Empty>
@@ -96,7 +123,8 @@ function UnmetRequirement({ org, requirement, isAdmin }: { org: string; requirem
 /** Subscribes to the organization's live state while one of its pages is open. */
 function Live({ org, children }: { org: string; children: ReactNode }) {
   const live = useLive(org);
-  if (live.phase === "loading") return <main id="content">{live.error ? <ProblemNote error={live.error} /> : <Loading label={org} />}</main>;
+  if (live.phase === "loading")
+    return <main id="content">{live.error ? <ProblemNote error={live.error} /> : <Loading label={org} />}</main>;
   return (
     <>
       {live.phase === "reconnecting" && (

@@ -13,13 +13,39 @@ export const NAME_RULES = {
   title: "Up to 40 lowercase letters, digits and hyphens, starting with a letter.",
 };
 
-export const nameField: FieldSpec = { name: "name", label: "Name", hint: NAME_RULES.title, rules: NAME_RULES, required: true, fixed: true };
+export const nameField: FieldSpec = {
+  name: "name",
+  label: "Name",
+  hint: NAME_RULES.title,
+  rules: NAME_RULES,
+  required: true,
+  fixed: true,
+};
 
-export const labelsField: FieldSpec = { name: "labels", label: "Labels", type: "pairs", item: "label", keyLabel: "Key", valueLabel: "Value" };
+export const labelsField: FieldSpec = {
+  name: "labels",
+  label: "Labels",
+  type: "pairs",
+  item: "label",
+  keyLabel: "Key",
+  valueLabel: "Value",
+};
 
-export const caField = (name = "ca_pem"): FieldSpec => ({ name, label: "CA certificates", type: "multiline", hint: "In PEM. Needed only for a server with a private CA.", empty: "The public CAs" });
+export const caField = (name = "ca_pem"): FieldSpec => ({
+  name,
+  label: "CA certificates",
+  type: "multiline",
+  hint: "In PEM. Needed only for a server with a private CA.",
+  empty: "The public CAs",
+});
 
-export const lifetimeField: FieldSpec = { name: "expires_in_seconds", label: "Expires after", type: "duration", presets: [DAY, 30 * DAY, 90 * DAY, 365 * DAY], empty: "Never" };
+export const lifetimeField: FieldSpec = {
+  name: "expires_in_seconds",
+  label: "Expires after",
+  type: "duration",
+  presets: [DAY, 30 * DAY, 90 * DAY, 365 * DAY],
+  empty: "Never",
+};
 
 export const ROLES: readonly Option<Role>[] = [
   { value: "viewer", text: "Viewer", hint: "Reads the clusters that are open to viewers." },
@@ -28,7 +54,17 @@ export const ROLES: readonly Option<Role>[] = [
   { value: "admin", text: "Admin", hint: "Has full access, and manages members and tokens." },
 ];
 
-export const roleField: FieldSpec = { name: "role", label: "Role", type: "choice", options: ROLES, cards: true, required: true };
+export const roleField: FieldSpec = {
+  name: "role",
+  label: "Role",
+  type: "choice",
+  options: ROLES,
+  cards: true,
+  required: true,
+};
 
 export const machineTypeOptions = (types: readonly MachineType[]): Option[] =>
-  types.map(({ name, cpu_millis, memory_bytes }) => ({ value: name, text: `${name} (${cpu_millis / 1000} CPU, ${bytes(memory_bytes)})` }));
+  types.map(({ name, cpu_millis, memory_bytes }) => ({
+    value: name,
+    text: `${name} (${cpu_millis / 1000} CPU, ${bytes(memory_bytes)})`,
+  }));

@@ -3,9 +3,23 @@ import { allowedSections, locate, type Section } from "./navigation";
 
 const sections: Section<{ admin: boolean }>[] = [
   { title: "Overview", icon: "home", pages: [{ path: "", title: "Overview" }] },
-  { title: "Workloads", icon: "box", pages: [{ path: "resources/jobs", title: "Jobs", also: ["resources/cronjobs"] }, { path: "deploy", title: "Deploy", hidden: true }] },
+  {
+    title: "Workloads",
+    icon: "box",
+    pages: [
+      { path: "resources/jobs", title: "Jobs", also: ["resources/cronjobs"] },
+      { path: "deploy", title: "Deploy", hidden: true },
+    ],
+  },
   { title: "All", icon: "grid", pages: [{ path: "types", title: "Types", also: ["resources"] }] },
-  { title: "Access", icon: "people", pages: [{ path: "access", title: "People", needs: ({ admin }) => admin }, { path: "share", title: "Share", hidden: true }] },
+  {
+    title: "Access",
+    icon: "people",
+    pages: [
+      { path: "access", title: "People", needs: ({ admin }) => admin },
+      { path: "share", title: "Share", hidden: true },
+    ],
+  },
 ];
 
 test.each([
@@ -21,6 +35,10 @@ test.each([
 });
 
 test("a section without a tab that the user may open is left out", () => {
-  expect(allowedSections(sections, { admin: false }).map(({ title }) => title)).toEqual(["Overview", "Workloads", "All"]);
+  expect(allowedSections(sections, { admin: false }).map(({ title }) => title)).toEqual([
+    "Overview",
+    "Workloads",
+    "All",
+  ]);
   expect(allowedSections(sections, { admin: true })).toHaveLength(4);
 });

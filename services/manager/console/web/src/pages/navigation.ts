@@ -40,7 +40,9 @@ export type Position<Access> = { section: Section<Access>; page: PageEntry<Acces
 
 /** Finds the page for a URL below the area's root. The longest matching path wins. */
 export function locate<Access>(sections: readonly Section<Access>[], url: string): Position<Access> | undefined {
-  const candidates = sections.flatMap((section) => section.pages.flatMap((page) => [page.path, ...(page.also ?? [])].map((path) => ({ section, page, path }))));
+  const candidates = sections.flatMap((section) =>
+    section.pages.flatMap((page) => [page.path, ...(page.also ?? [])].map((path) => ({ section, page, path }))),
+  );
   const matches = candidates.filter(({ path }) => url === path || (path !== "" && url.startsWith(`${path}/`)));
   const [best] = matches.sort((a, b) => b.path.length - a.path.length);
   return best && { section: best.section, page: best.page, isTab: best.path === url && !best.page.hidden };

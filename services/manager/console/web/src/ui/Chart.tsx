@@ -32,7 +32,9 @@ function timeLabel(seconds: number, stepSeconds: number): string {
 /** Returns the indexes of the values between two gaps. No line shows them, so they need a dot. */
 function isolated({ data }: uPlot, series: number): number[] {
   const values = Array.from<number | null | undefined>(data[series] ?? []);
-  return values.flatMap((value, index) => (value != null && values[index - 1] == null && values[index + 1] == null ? [index] : []));
+  return values.flatMap((value, index) =>
+    value != null && values[index - 1] == null && values[index + 1] == null ? [index] : [],
+  );
 }
 
 export default function Chart({ title, times, series, format, bars }: Props) {
@@ -42,9 +44,16 @@ export default function Chart({ title, times, series, format, bars }: Props) {
   const [hovered, setHovered] = useState<number | null>(null);
   const create = useEffectEvent((frame: HTMLElement, parent: HTMLElement) => {
     // A canvas cannot use CSS variables, so the colors are read from elements on every draw.
-    const axis = { stroke: () => getComputedStyle(parent).color, font: "11px system-ui, sans-serif", ticks: { show: false } };
+    const axis = {
+      stroke: () => getComputedStyle(parent).color,
+      font: "11px system-ui, sans-serif",
+      ticks: { show: false },
+    };
     const color = (index: number) => getComputedStyle(frame.querySelectorAll(".swatch")[index] ?? parent).color;
-    const tint = (index: number) => color(index).replace("rgb(", "rgba(").replace(")", bars ? ", 0.6)" : ", 0.1)");
+    const tint = (index: number) =>
+      color(index)
+        .replace("rgb(", "rgba(")
+        .replace(")", bars ? ", 0.6)" : ", 0.1)");
     const options: uPlot.Options = {
       width: parent.clientWidth,
       height: HEIGHT,
@@ -52,16 +61,33 @@ export default function Chart({ title, times, series, format, bars }: Props) {
       cursor: { y: false, drag: { x: false }, points: { show: false } },
       scales: { y: { range: (_plot, _min, max) => [0, max > 0 ? max * 1.1 : 1] } },
       axes: [
-        { ...axis, size: 26, gap: 8, space: 60, grid: { show: false }, values: (_plot, ticks, _axis, _space, step) => ticks.map((tick) => timeLabel(tick, step)) },
-        { ...axis, size: 64, grid: { stroke: () => getComputedStyle(frame).borderTopColor, width: 1 }, values: (_plot, ticks) => ticks.map(format), ...(format === bytes && { incrs: BINARY_STEPS }) },
+        {
+          ...axis,
+          size: 26,
+          gap: 8,
+          space: 60,
+          grid: { show: false },
+          values: (_plot, ticks, _axis, _space, step) => ticks.map((tick) => timeLabel(tick, step)),
+        },
+        {
+          ...axis,
+          size: 64,
+          grid: { stroke: () => getComputedStyle(frame).borderTopColor, width: 1 },
+          values: (_plot, ticks) => ticks.map(format),
+          ...(format === bytes && { incrs: BINARY_STEPS }),
+        },
       ],
       series: [
         {},
         ...series.map(({ dashed }, index) => ({
           stroke: () => color(index),
           width: 1.5,
-          ...(dashed ? { dash: [6, 4], points: { show: false } } : { fill: () => tint(index), points: { show: false, filter: isolated, fill: () => color(index) } }),
-          ...(bars && !dashed && uPlot.paths.bars && { paths: uPlot.paths.bars({ size: [0.7, 32] }), points: { show: false } }),
+          ...(dashed
+            ? { dash: [6, 4], points: { show: false } }
+            : { fill: () => tint(index), points: { show: false, filter: isolated, fill: () => color(index) } }),
+          ...(bars &&
+            !dashed &&
+            uPlot.paths.bars && { paths: uPlot.paths.bars({ size: [0.7, 32] }), points: { show: false } }),
         })),
       ],
       hooks: { setCursor: [({ cursor }) => setHovered(cursor.idx ?? null)] },
@@ -83,9 +109,14 @@ export default function Chart({ title, times, series, format, bars }: Props) {
       created.destroy();
     };
   }, [shape]);
-  useEffect(() => plot.current?.setData([[...times], ...series.map(({ values }) => [...values])]), [times, series, shape]);
+  useEffect(
+    () => plot.current?.setData([[...times], ...series.map(({ values }) => [...values])]),
+    [times, series, shape],
+  );
   const text = (value: number | null | undefined) => (value === null || value === undefined ? "–" : format(value));
-  const peaks = series.map(({ label, values }) => `${label}: at most ${format(Math.max(0, ...values.map((value) => value ?? 0)))}`);
+  const peaks = series.map(
+    ({ label, values }) => `${label}: at most ${format(Math.max(0, ...values.map((value) => value ?? 0)))}`,
+  );
   const hoveredTime = hovered === null ? undefined : times[hovered];
   return (
     <figure className="chart" ref={figure} aria-label={title}>
@@ -97,7 +128,8 @@ export default function Chart({ title, times, series, format, bars }: Props) {
       <ul className="legend">
         {series.map(({ label, values }) => (
           <li key={label}>
-            <span className="swatch" /> {label} <strong>{text(hovered === null ? values.findLast((value) => value !== null) : values[hovered])}</strong>
+            <span className="swatch" /> {label}{" "}
+            <strong>{text(hovered === null ? values.findLast((value) => value !== null) : values[hovered])}</strong>
           </li>
         ))}
       </ul>

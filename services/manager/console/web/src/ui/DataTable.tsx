@@ -50,34 +50,54 @@ export function DataTable<T>({ label, rows, columns, id, empty, filterParam, key
     const terms = filter.toLowerCase().split(/\s+/).filter(Boolean);
     if (terms.length === 0) return [...rows];
     return rows.filter((row) => {
-      const text = [...columns.map((column) => column.value?.(row)).filter((value) => typeof value === "string"), keywords?.(row)].join(" ").toLowerCase();
+      const text = [
+        ...columns.map((column) => column.value?.(row)).filter((value) => typeof value === "string"),
+        keywords?.(row),
+      ]
+        .join(" ")
+        .toLowerCase();
       return terms.every((term) => text.includes(term));
     });
   }, [rows, columns, keywords, filter]);
   const definitions = useMemo(
     () =>
-      columns.map(({ value }, index): ColumnDef<T> => ({
-        id: String(index),
-        accessorFn: value ?? (() => ""),
-        sortDescFirst: false,
-        sortingFn: (first, second, column) => {
-          const [a, b] = [first.getValue<string | number>(column), second.getValue<string | number>(column)];
-          return typeof a === "number" && typeof b === "number" ? a - b : collator.compare(String(a), String(b));
-        },
-      })),
+      columns.map(
+        ({ value }, index): ColumnDef<T> => ({
+          id: String(index),
+          accessorFn: value ?? (() => ""),
+          sortDescFirst: false,
+          sortingFn: (first, second, column) => {
+            const [a, b] = [first.getValue<string | number>(column), second.getValue<string | number>(column)];
+            return typeof a === "number" && typeof b === "number" ? a - b : collator.compare(String(a), String(b));
+          },
+        }),
+      ),
     [columns],
   );
-  const table = useReactTable({ data, columns: definitions, getRowId: id, autoResetAll: false, getCoreRowModel: getCoreRowModel(), getSortedRowModel: getSortedRowModel() });
+  const table = useReactTable({
+    data,
+    columns: definitions,
+    getRowId: id,
+    autoResetAll: false,
+    getCoreRowModel: getCoreRowModel(),
+    getSortedRowModel: getSortedRowModel(),
+  });
   const sorted = table.getRowModel().rows;
   const frame = useRef<HTMLDivElement>(null);
-  const virtualizer = useVirtualizer({ count: sorted.length, getScrollElement: () => frame.current, estimateSize: () => ROW_HEIGHT_PX, overscan: 12 });
+  const virtualizer = useVirtualizer({
+    count: sorted.length,
+    getScrollElement: () => frame.current,
+    estimateSize: () => ROW_HEIGHT_PX,
+    overscan: 12,
+  });
   const visible = virtualizer.getVirtualItems();
   const spacer = (height: number) => height > 0 && <tr aria-hidden style={{ height }} />;
   const totalWidth = columns.reduce((sum, { width = 10 }) => sum + width, selection ? SELECTION_WIDTH_REM : 0);
 
   const [selectedIds, setSelectedIds] = useState<ReadonlySet<string>>(new Set());
   const selected = selectedIds.size === 0 ? [] : data.filter((row) => selectedIds.has(id(row)));
-  const select = (rowId: string, checked: boolean) => setSelectedIds(new Set(checked ? [...selectedIds, rowId] : [...selectedIds].filter((one) => one !== rowId)));
+  const select = (rowId: string, checked: boolean) =>
+    setSelectedIds(new Set(checked ? [...selectedIds, rowId] : [...selectedIds].filter((one) => one !== rowId)));
   const selectAll = (checked: boolean) => setSelectedIds(new Set(checked ? data.map(id) : []));
 
   return (
@@ -106,21 +126,34 @@ export function DataTable<T>({ label, rows, columns, id, empty, filterParam, key
         </div>
       )}
       {rows.length === 0 && empty}
-      {rows.length > 0 && data.length === 0 && <Empty title="Nothing matches the filter">Change or clear the filter.</Empty>}
+      {rows.length > 0 && data.length === 0 && (
+        <Empty title="Nothing matches the filter">Change or clear the filter.</Empty>
+      )}
       <div className="table-frame data-table" ref={frame} tabIndex={0} hidden={data.length === 0}>
         <table aria-label={label} aria-rowcount={sorted.length + 1} style={{ minWidth: `${totalWidth}rem` }}>
           <thead>
             <tr aria-rowindex={1}>
               {selection && (
                 <th scope="col" className="select-cell" style={{ width: `${SELECTION_WIDTH_REM}rem` }}>
-                  <Checkbox hideLabel label="Select all" checked={selected.length === data.length} indeterminate={selected.length > 0 && selected.length < data.length} onChange={selectAll} />
+                  <Checkbox
+                    hideLabel
+                    label="Select all"
+                    checked={selected.length === data.length}
+                    indeterminate={selected.length > 0 && selected.length < data.length}
+                    onChange={selectAll}
+                  />
                 </th>
               )}
               {columns.map(({ title, value, width = 10 }, index) => {
                 const column = table.getColumn(String(index));
                 const order = column?.getIsSorted();
                 return (
-                  <th key={index} scope="col" style={{ width: `${(100 * width) / totalWidth}%` }} aria-sort={order ? (order === "asc" ? "ascending" : "descending") : undefined}>
+                  <th
+                    key={index}
+                    scope="col"
+                    style={{ width: `${(100 * width) / totalWidth}%` }}
+                    aria-sort={order ? (order === "asc" ? "ascending" : "descending") : undefined}
+                  >
                     {value ? (
                       <button type="button" aria-label={`Sort by ${title}`} onClick={() => column?.toggleSorting()}>
                         {title} {order && <Icon name="chevron" />}
@@ -142,14 +175,24 @@ export function DataTable<T>({ label, rows, columns, id, empty, filterParam, key
                   <tr key={row.id} aria-rowindex={index + 2}>
                     {selection && (
                       <td className="select-cell">
-                        <Checkbox hideLabel label={`Select ${columns[0]?.value?.(row.original) ?? row.id}`} checked={selectedIds.has(row.id)} onChange={(checked) => select(row.id, checked)} />
+                        <Checkbox
+                          hideLabel
+                          label={`Select ${columns[0]?.value?.(row.original) ?? row.id}`}
+                          checked={selectedIds.has(row.id)}
+                          onChange={(checked) => select(row.id, checked)}
+                        />
                       </td>
                     )}
                     {columns.map(({ title, value, cell }, position) => {
                       const Cell = position === 0 ? "th" : "td";
                       const plain = value?.(row.original);
                       return (
-                        <Cell key={position} scope={position === 0 ? "row" : undefined} className={title ? undefined : "row-actions"} title={typeof plain === "string" ? plain : undefined}>
+                        <Cell
+                          key={position}
+                          scope={position === 0 ? "row" : undefined}
+                          className={title ? undefined : "row-actions"}
+                          title={typeof plain === "string" ? plain : undefined}
+                        >
                           {cell ? cell(row.original) : plain}
                         </Cell>
                       );

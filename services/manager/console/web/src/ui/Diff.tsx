@@ -11,7 +11,10 @@ const MAX_LINES = 3000;
 export default function Diff({ label, before, after }: { label: string; before: string; after: string }) {
   const lines = useMemo(() => {
     const patch = structuredPatch("", "", before, after, "", "", { context: 4, timeout: TIMEOUT_MS });
-    return patch?.hunks.flatMap((hunk) => [`@ line ${hunk.newStart}`, ...hunk.lines.filter((line) => !line.startsWith("\\"))]);
+    return patch?.hunks.flatMap((hunk) => [
+      `@ line ${hunk.newStart}`,
+      ...hunk.lines.filter((line) => !line.startsWith("\\")),
+    ]);
   }, [before, after]);
   if (!lines) return <p className="hint">The versions differ too much to compare here. Use kubectl or the CLI.</p>;
   if (lines.length === 0) return <p className="hint">No differences.</p>;

@@ -23,7 +23,17 @@ type Props<T> = DialogOpening & {
   children?: ReactNode;
 };
 
-export function EditDialog<T extends object>({ title, submit = "Save", fields, object, review, reload, onSave, children, ...opening }: Props<T>) {
+export function EditDialog<T extends object>({
+  title,
+  submit = "Save",
+  fields,
+  object,
+  review,
+  reload,
+  onSave,
+  children,
+  ...opening
+}: Props<T>) {
   const [original, setOriginal] = useState(object);
   const [draft, setDraft] = useState(object);
   const [reviewed, setReviewed] = useState<Review>();
@@ -39,7 +49,11 @@ export function EditDialog<T extends object>({ title, submit = "Save", fields, o
     const patch = patchBetween(original, draft);
     const edited = withoutUnset(draft);
     if (reload && overwrittenLists(patch, original, await reload()).length > 0) {
-      throw new ApiError(409, "Not saved", "Someone has changed the same list since you opened this dialog. Cancel, and edit it again.");
+      throw new ApiError(
+        409,
+        "Not saved",
+        "Someone has changed the same list since you opened this dialog. Cancel, and edit it again.",
+      );
     }
 
     const outcome = reviewed ? undefined : await review?.(patch, edited);

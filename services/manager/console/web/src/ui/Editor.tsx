@@ -37,7 +37,11 @@ const theme = EditorView.theme({
   ".cm-gutter": { minHeight: "12rem" },
   ".cm-gutters": { background: "var(--paper)", color: "var(--soft)", borderColor: "var(--line)" },
   // The default underline is a `data:` image, which the content security policy blocks.
-  ".cm-content .cm-lintRange": { backgroundImage: "none", textDecoration: "underline wavy var(--bad)", textDecorationSkipInk: "none" },
+  ".cm-content .cm-lintRange": {
+    backgroundImage: "none",
+    textDecoration: "underline wavy var(--bad)",
+    textDecorationSkipInk: "none",
+  },
   ".cm-panels": surface,
   ".cm-textfield": { ...surface, width: "auto" },
   ".cm-button": { ...surface, borderColor: "var(--line)" },
@@ -77,7 +81,9 @@ export default function Editor({ label, value, onChange, extensions }: Props) {
   }, []);
   useEffect(() => {
     const attributes = EditorView.contentAttributes.of({ "aria-label": label, tabindex: "0" });
-    view.current?.dispatch({ effects: configurable.reconfigure([attributes, EditorState.readOnly.of(readOnly), extensions ?? []]) });
+    view.current?.dispatch({
+      effects: configurable.reconfigure([attributes, EditorState.readOnly.of(readOnly), extensions ?? []]),
+    });
   }, [label, readOnly, extensions]);
   // A passive effect could run after the next keystroke, and would then undo it.
   useLayoutEffect(() => {

@@ -3,7 +3,16 @@
 import { type ReactNode, useId, useRef, useState } from "react";
 import { Button, Definitions, type FieldProps, TextAreaField, TextField } from "./basics";
 import { NumberField, RadioField, SelectField, SwitchField } from "./controls";
-import { applicable, describeValue, effectiveValue, type FieldSpec, type Json, type TextRules, valueAt, withValue } from "./fields";
+import {
+  applicable,
+  describeValue,
+  effectiveValue,
+  type FieldSpec,
+  type Json,
+  type TextRules,
+  valueAt,
+  withValue,
+} from "./fields";
 import { Editor } from "./lazy";
 import { MultiField, SearchField } from "./pickers";
 import { useFieldError } from "./submit";
@@ -12,7 +21,15 @@ import { capitalized, DURATION_UNITS, formatDuration, localInput } from "./units
 type Row = readonly [string, ReactNode];
 
 /** Shows the value that is in force for each field, followed by `facts`. */
-export function FieldValues({ fields, object, facts = [] }: { fields: readonly FieldSpec[]; object: unknown; facts?: readonly Row[] | undefined }) {
+export function FieldValues({
+  fields,
+  object,
+  facts = [],
+}: {
+  fields: readonly FieldSpec[];
+  object: unknown;
+  facts?: readonly Row[] | undefined;
+}) {
   const row = (field: FieldSpec): Row => {
     const lines = describeValue(field, effectiveValue(field, object));
     const shown = lines.map((line, index) => <div key={index}>{line}</div>);
@@ -37,12 +54,19 @@ export function Fields<T extends object>({ fields, value, onChange, prefix = "" 
   const change = (field: FieldSpec, next: unknown) => {
     // Choosing the default again must not store it: that would pin it, and could replace machines for nothing.
     const fallback = field.default ?? (field.type === "switch" ? false : undefined);
-    const staysUnset = (valueAt(original, field.name) ?? undefined) === undefined && next === fallback && !field.required;
+    const staysUnset =
+      (valueAt(original, field.name) ?? undefined) === undefined && next === fallback && !field.required;
     onChange(withValue(value, field.name, staysUnset ? undefined : next) as T);
   };
   // A number starts again if its default changes, because it shows the default as its value.
   return applicable(fields, value).map((field) => (
-    <Input key={`${field.name} ${field.type} ${field.type === "number" ? field.default : ""}`} field={field} name={`${prefix}${field.name}`} value={effectiveValue(field, value)} onChange={(next) => change(field, next)} />
+    <Input
+      key={`${field.name} ${field.type} ${field.type === "number" ? field.default : ""}`}
+      field={field}
+      name={`${prefix}${field.name}`}
+      value={effectiveValue(field, value)}
+      onChange={(next) => change(field, next)}
+    />
   ));
 }
 
@@ -57,7 +81,15 @@ function Input({ field, name, value, onChange }: ValueProps & { field: FieldSpec
   const props = { name, value, onChange };
   switch (field.type) {
     case "multiline":
-      return <TextAreaField {...common} required={required} placeholder={placeholder} defaultValue={value} onChange={({ target }) => onChange(target.value.trim() ? target.value : undefined)} />;
+      return (
+        <TextAreaField
+          {...common}
+          required={required}
+          placeholder={placeholder}
+          defaultValue={value}
+          onChange={({ target }) => onChange(target.value.trim() ? target.value : undefined)}
+        />
+      );
     case "yaml":
       return (
         <Group {...common}>
@@ -65,23 +97,69 @@ function Input({ field, name, value, onChange }: ValueProps & { field: FieldSpec
         </Group>
       );
     case "secret":
-      return <TextField {...common} type="password" autoComplete="new-password" onChange={({ target }) => onChange(target.value || undefined)} />;
+      return (
+        <TextField
+          {...common}
+          type="password"
+          autoComplete="new-password"
+          onChange={({ target }) => onChange(target.value || undefined)}
+        />
+      );
     case "time":
-      return <TextField {...common} type="datetime-local" defaultValue={localInput(value ?? "").slice(0, 16)} onChange={({ target }) => onChange(new Date(target.value).toJSON() ?? undefined)} />;
+      return (
+        <TextField
+          {...common}
+          type="datetime-local"
+          defaultValue={localInput(value ?? "").slice(0, 16)}
+          onChange={({ target }) => onChange(new Date(target.value).toJSON() ?? undefined)}
+        />
+      );
     case "number": {
       const { unit, min, max, decimal } = field;
-      return <NumberField {...common} {...{ unit, min, max, decimal, required, placeholder }} defaultValue={value} onChange={(next) => onChange(next ?? undefined)} />;
+      return (
+        <NumberField
+          {...common}
+          {...{ unit, min, max, decimal, required, placeholder }}
+          defaultValue={value}
+          onChange={(next) => onChange(next ?? undefined)}
+        />
+      );
     }
     case "duration":
       return <Duration field={field} {...props} />;
     case "switch":
-      return <SwitchField {...common} checked={Boolean(value)} onChange={(checked) => onChange(field.on === undefined ? checked : checked ? field.on : undefined)} />;
+      return (
+        <SwitchField
+          {...common}
+          checked={Boolean(value)}
+          onChange={(checked) => onChange(field.on === undefined ? checked : checked ? field.on : undefined)}
+        />
+      );
     case "choice":
       return <Choice field={field} {...props} />;
     case "search":
-      return <SearchField {...common} options={field.options} other={field.other} required={required} placeholder={empty} value={value ?? ""} onChange={(next) => onChange(next || undefined)} />;
+      return (
+        <SearchField
+          {...common}
+          options={field.options}
+          other={field.other}
+          required={required}
+          placeholder={empty}
+          value={value ?? ""}
+          onChange={(next) => onChange(next || undefined)}
+        />
+      );
     case "choices":
-      return <MultiField {...common} options={field.options} other={field.other} placeholder={empty} value={value ?? []} onChange={onChange} />;
+      return (
+        <MultiField
+          {...common}
+          options={field.options}
+          other={field.other}
+          placeholder={empty}
+          value={value ?? []}
+          onChange={onChange}
+        />
+      );
     case "list":
       return <List field={field} {...props} />;
     case "pairs":
@@ -89,7 +167,16 @@ function Input({ field, name, value, onChange }: ValueProps & { field: FieldSpec
     case "rows":
       return <Objects field={field} {...props} />;
     default:
-      return <Line {...common} rules={field.rules} required={required} placeholder={field.placeholder ?? placeholder} value={value ?? ""} onChange={(text) => onChange(text || undefined)} />;
+      return (
+        <Line
+          {...common}
+          rules={field.rules}
+          required={required}
+          placeholder={field.placeholder ?? placeholder}
+          value={value ?? ""}
+          onChange={(text) => onChange(text || undefined)}
+        />
+      );
   }
 }
 
@@ -107,7 +194,11 @@ type LineProps = FieldProps & {
 function Line({ value, onChange, rules, ...props }: LineProps) {
   const [initial] = useState(value);
   const change = ({ target }: { target: { value: string } }) => onChange(target.value.trim());
-  return /[\r\n]/.test(initial) ? <TextAreaField {...props} defaultValue={initial} onChange={change} /> : <TextField {...props} {...rules} defaultValue={initial} onChange={change} />;
+  return /[\r\n]/.test(initial) ? (
+    <TextAreaField {...props} defaultValue={initial} onChange={change} />
+  ) : (
+    <TextField {...props} {...rules} defaultValue={initial} onChange={change} />
+  );
 }
 
 function Choice({ field, name, value, onChange }: InputProps<"choice">) {
@@ -125,7 +216,9 @@ const CUSTOM = "custom";
 function Duration({ field, name, value, onChange }: InputProps<"duration">) {
   const { label, hint, presets, zero, empty } = field;
   const [custom, setCustom] = useState<{ count: number | null; unit: number }>();
-  const known = [...new Set<number>([...presets, Number(field.default ?? 0), custom ? 0 : (value ?? 0)])].filter((seconds) => seconds > 0);
+  const known = [...new Set<number>([...presets, Number(field.default ?? 0), custom ? 0 : (value ?? 0)])].filter(
+    (seconds) => seconds > 0,
+  );
   const options = [
     ...(empty !== undefined && field.default === undefined ? [{ value: "", text: empty }] : []),
     ...known.sort((a, b) => a - b).map((seconds) => ({ value: String(seconds), text: formatDuration(seconds) })),
@@ -150,11 +243,31 @@ function Duration({ field, name, value, onChange }: InputProps<"duration">) {
   const units = DURATION_UNITS.map(([unit, size]) => ({ value: String(size), text: `${unit}s` }));
   return (
     <div className="stack tight">
-      <SelectField name={name} label={label} hint={hint} options={options} value={custom ? CUSTOM : String(value ?? "")} onChange={choose} />
+      <SelectField
+        name={name}
+        label={label}
+        hint={hint}
+        options={options}
+        value={custom ? CUSTOM : String(value ?? "")}
+        onChange={choose}
+      />
       {custom && (
         <div className="input-row">
-          <NumberField hideLabel label={`${label}: number`} required min={1} defaultValue={custom.count ?? undefined} onChange={(count) => enter({ ...custom, count })} />
-          <SelectField hideLabel label={`${label}: unit`} options={units} value={String(custom.unit)} onChange={(unit) => enter({ ...custom, unit: Number(unit) })} />
+          <NumberField
+            hideLabel
+            label={`${label}: number`}
+            required
+            min={1}
+            defaultValue={custom.count ?? undefined}
+            onChange={(count) => enter({ ...custom, count })}
+          />
+          <SelectField
+            hideLabel
+            label={`${label}: unit`}
+            options={units}
+            value={String(custom.unit)}
+            onChange={(unit) => enter({ ...custom, unit: Number(unit) })}
+          />
         </div>
       )}
     </div>
@@ -162,7 +275,17 @@ function Duration({ field, name, value, onChange }: InputProps<"duration">) {
 }
 
 /** The label, hint and error of a field that has several inputs. */
-function Group({ name, label, hint, children }: { name: string | undefined; label: string; hint: string | undefined; children: ReactNode }) {
+function Group({
+  name,
+  label,
+  hint,
+  children,
+}: {
+  name: string | undefined;
+  label: string;
+  hint: string | undefined;
+  children: ReactNode;
+}) {
   const id = useId();
   const error = useFieldError(name);
   return (
@@ -188,7 +311,9 @@ type RowsProps<T> = {
 
 /** Rows that can be added and removed. They keep their identity, and so their text, when an earlier one goes. */
 function Rows<T>({ field, name, initial, blank, onChange, className = "input-row", children }: RowsProps<T>) {
-  const [rows, setRows] = useState(() => (initial.length === 0 && field.required ? [blank] : initial).map((value, id) => ({ id, value })));
+  const [rows, setRows] = useState(() =>
+    (initial.length === 0 && field.required ? [blank] : initial).map((value, id) => ({ id, value })),
+  );
   const nextId = useRef(rows.length);
   const update = (next: typeof rows) => {
     setRows(next);
@@ -199,7 +324,12 @@ function Rows<T>({ field, name, initial, blank, onChange, className = "input-row
       {rows.map((row, index) => (
         <div key={row.id} className={className}>
           {children(row.value, (value) => update(rows.with(index, { id: row.id, value })), index)}
-          <Button variant="quiet" icon="close" aria-label={`Remove ${field.item} ${index + 1}`} onClick={() => update(rows.toSpliced(index, 1))} />
+          <Button
+            variant="quiet"
+            icon="close"
+            aria-label={`Remove ${field.item} ${index + 1}`}
+            onClick={() => update(rows.toSpliced(index, 1))}
+          />
         </div>
       ))}
       <Button icon="plus" onClick={() => update([...rows, { id: nextId.current++, value: blank }])}>
@@ -211,8 +341,22 @@ function Rows<T>({ field, name, initial, blank, onChange, className = "input-row
 
 function List({ field, name, value, onChange }: InputProps<"list">) {
   return (
-    <Rows<string> field={field} name={name} initial={value ?? []} blank="" onChange={(rows) => onChange(rows.filter(Boolean))}>
-      {(row, change, index) => <Line hideLabel label={`${capitalized(field.item)} ${index + 1}`} placeholder={field.placeholder} value={row} onChange={change} />}
+    <Rows<string>
+      field={field}
+      name={name}
+      initial={value ?? []}
+      blank=""
+      onChange={(rows) => onChange(rows.filter(Boolean))}
+    >
+      {(row, change, index) => (
+        <Line
+          hideLabel
+          label={`${capitalized(field.item)} ${index + 1}`}
+          placeholder={field.placeholder}
+          value={row}
+          onChange={change}
+        />
+      )}
     </Rows>
   );
 }
@@ -221,14 +365,39 @@ function Pairs({ field, name, value, onChange }: InputProps<"pairs">) {
   const { item, keyLabel, valueLabel, options } = field;
   const save = (rows: [string, string][]) => onChange(Object.fromEntries(rows));
   return (
-    <Rows<[string, string]> field={field} name={name} initial={Object.entries(value ?? {})} blank={["", options?.[0]?.value ?? ""]} onChange={save}>
+    <Rows<[string, string]>
+      field={field}
+      name={name}
+      initial={Object.entries(value ?? {})}
+      blank={["", options?.[0]?.value ?? ""]}
+      onChange={save}
+    >
       {([key, text], change, index) => (
         <>
-          <Line hideLabel label={`${keyLabel} of ${item} ${index + 1}`} placeholder={keyLabel} required value={key} onChange={(next) => change([next, text])} />
+          <Line
+            hideLabel
+            label={`${keyLabel} of ${item} ${index + 1}`}
+            placeholder={keyLabel}
+            required
+            value={key}
+            onChange={(next) => change([next, text])}
+          />
           {options ? (
-            <SelectField hideLabel label={`${valueLabel} of ${item} ${index + 1}`} options={options} value={text} onChange={(next) => change([key, next])} />
+            <SelectField
+              hideLabel
+              label={`${valueLabel} of ${item} ${index + 1}`}
+              options={options}
+              value={text}
+              onChange={(next) => change([key, next])}
+            />
           ) : (
-            <Line hideLabel label={`${valueLabel} of ${item} ${index + 1}`} placeholder={valueLabel} value={text} onChange={(next) => change([key, next])} />
+            <Line
+              hideLabel
+              label={`${valueLabel} of ${item} ${index + 1}`}
+              placeholder={valueLabel}
+              value={text}
+              onChange={(next) => change([key, next])}
+            />
           )}
         </>
       )}
@@ -239,7 +408,14 @@ function Pairs({ field, name, value, onChange }: InputProps<"pairs">) {
 function Objects({ field, name, value, onChange }: InputProps<"rows">) {
   // The inputs of each row show their own errors.
   return (
-    <Rows<Json> field={field} name={undefined} initial={value ?? []} blank={field.initial ?? {}} onChange={onChange} className="input-row boxed">
+    <Rows<Json>
+      field={field}
+      name={undefined}
+      initial={value ?? []}
+      blank={field.initial ?? {}}
+      onChange={onChange}
+      className="input-row boxed"
+    >
       {(row, change, index) => (
         <div className="row-fields" role="group" aria-label={`${capitalized(field.item)} ${index + 1}`}>
           <Fields fields={field.fields} value={row} onChange={change} prefix={`${name}.${index}.`} />

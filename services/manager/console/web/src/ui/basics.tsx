@@ -93,12 +93,24 @@ export function useField(name: string | undefined, { label, hint, compact, hideL
 }
 
 /** `name` must be the API's field name, so that validation errors appear at this field. */
-export function TextField({ label, hint, compact, hideLabel, ...rest }: FieldProps & InputHTMLAttributes<HTMLInputElement>) {
+export function TextField({
+  label,
+  hint,
+  compact,
+  hideLabel,
+  ...rest
+}: FieldProps & InputHTMLAttributes<HTMLInputElement>) {
   const { frame, described } = useField(rest.name, { label, hint, compact, hideLabel });
   return frame(<input autoComplete="off" spellCheck={false} {...rest} {...described} />);
 }
 
-export function TextAreaField({ label, hint, compact, hideLabel, ...rest }: FieldProps & TextareaHTMLAttributes<HTMLTextAreaElement>) {
+export function TextAreaField({
+  label,
+  hint,
+  compact,
+  hideLabel,
+  ...rest
+}: FieldProps & TextareaHTMLAttributes<HTMLTextAreaElement>) {
   const { frame, described } = useField(rest.name, { label, hint, compact, hideLabel });
   return frame(<textarea rows={4} spellCheck={false} {...rest} {...described} />);
 }

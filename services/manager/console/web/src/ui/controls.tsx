@@ -19,7 +19,8 @@ import { type NumberRules, numberProblem } from "./units";
 /** `hint` explains the option in a second line. */
 export type Option<T = string> = { value: T; text: string; hint?: string | undefined };
 
-export const plainOptions = (values: Iterable<string>): Option[] => [...new Set(values)].map((value) => ({ value, text: value }));
+export const plainOptions = (values: Iterable<string>): Option[] =>
+  [...new Set(values)].map((value) => ({ value, text: value }));
 
 export function OptionText({ option }: { option: Option<unknown> }) {
   return (
@@ -107,7 +108,13 @@ type CheckboxProps = {
 export function Checkbox({ label, hideLabel, name, checked, indeterminate = false, onChange }: CheckboxProps) {
   return (
     <label className="check">
-      <BaseCheckbox.Root className="checkbox" name={name} checked={checked} indeterminate={indeterminate} onCheckedChange={(next) => onChange?.(next)}>
+      <BaseCheckbox.Root
+        className="checkbox"
+        name={name}
+        checked={checked}
+        indeterminate={indeterminate}
+        onCheckedChange={(next) => onChange?.(next)}
+      >
         <Icon name={indeterminate ? "minus" : "check"} />
       </BaseCheckbox.Root>
       <span className={hideLabel ? "visually-hidden" : undefined}>{label}</span>
@@ -130,26 +137,47 @@ type SwitchProps = FieldProps & { name?: string | undefined; checked: boolean; o
 export function SwitchField({ name, checked, onChange, ...field }: SwitchProps) {
   const { frame, described } = useField(name, field);
   return frame(
-    <Switch.Root className="toggle" nativeButton render={<button type="button" />} checked={checked} onCheckedChange={(next) => onChange(next)} {...described}>
+    <Switch.Root
+      className="toggle"
+      nativeButton
+      render={<button type="button" />}
+      checked={checked}
+      onCheckedChange={(next) => onChange(next)}
+      {...described}
+    >
       <Switch.Thumb />
     </Switch.Root>,
   );
 }
 
-type NumberProps = FieldProps & NumberRules & {
-  name?: string | undefined;
-  defaultValue: number | undefined;
-  /** Gets `null` if the input is empty or invalid. An invalid one keeps its form from being submitted. */
-  onChange: (value: number | null) => void;
-  unit?: string | undefined;
-  required?: boolean | undefined;
-  placeholder?: string | undefined;
-};
+type NumberProps = FieldProps &
+  NumberRules & {
+    name?: string | undefined;
+    defaultValue: number | undefined;
+    /** Gets `null` if the input is empty or invalid. An invalid one keeps its form from being submitted. */
+    onChange: (value: number | null) => void;
+    unit?: string | undefined;
+    required?: boolean | undefined;
+    placeholder?: string | undefined;
+  };
 
 /** Base UI's input and the browser's own both guess at text such as "2,048", and would save another number than was meant. */
-export function NumberField({ name, defaultValue, onChange, unit, min, max, decimal, required, placeholder, ...field }: NumberProps) {
+export function NumberField({
+  name,
+  defaultValue,
+  onChange,
+  unit,
+  min,
+  max,
+  decimal,
+  required,
+  placeholder,
+  ...field
+}: NumberProps) {
   const { frame, described } = useField(name, field);
-  const [text, setText] = useState(defaultValue?.toLocaleString("en-US", { useGrouping: false, maximumFractionDigits: 12 }) ?? "");
+  const [text, setText] = useState(
+    defaultValue?.toLocaleString("en-US", { useGrouping: false, maximumFractionDigits: 12 }) ?? "",
+  );
   const change = (input: HTMLInputElement) => {
     const typed = input.value.trim();
     const problem = typed && numberProblem(typed, { min, max, decimal });
@@ -159,7 +187,15 @@ export function NumberField({ name, defaultValue, onChange, unit, min, max, deci
   };
   return frame(
     <div className="number">
-      <input inputMode={decimal ? "decimal" : "numeric"} autoComplete="off" required={required} placeholder={placeholder} value={text} onChange={({ target }) => change(target)} {...described} />
+      <input
+        inputMode={decimal ? "decimal" : "numeric"}
+        autoComplete="off"
+        required={required}
+        placeholder={placeholder}
+        value={text}
+        onChange={({ target }) => change(target)}
+        {...described}
+      />
       {unit && <span className="quiet-text">{unit}</span>}
     </div>,
   );
@@ -170,7 +206,12 @@ type SegmentedProps = { label: string; options: readonly string[]; value: string
 /** Selects one of a few short options. */
 export function Segmented({ label, options, value, onChange }: SegmentedProps) {
   return (
-    <ToggleGroup className="segmented" aria-label={label} value={[value]} onValueChange={([next]) => next && onChange(next)}>
+    <ToggleGroup
+      className="segmented"
+      aria-label={label}
+      value={[value]}
+      onValueChange={([next]) => next && onChange(next)}
+    >
       {options.map((option) => (
         <Toggle key={option} value={option}>
           {option}

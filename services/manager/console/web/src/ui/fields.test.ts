@@ -1,7 +1,19 @@
 import { expect, test } from "vitest";
-import { describeValue, effectiveValue, type FieldSpec, overwrittenLists, patchBetween, withDefaults, withValue } from "./fields";
+import {
+  describeValue,
+  effectiveValue,
+  type FieldSpec,
+  overwrittenLists,
+  patchBetween,
+  withDefaults,
+  withValue,
+} from "./fields";
 
-const pool = { size: 2, labels: { tier: "front", old: "" }, config: { autoscaling: { max_size: 3 }, zones: ["a"], max_surge: null } };
+const pool = {
+  size: 2,
+  labels: { tier: "front", old: "" },
+  config: { autoscaling: { max_size: 3 }, zones: ["a"], max_surge: null },
+};
 
 test.each([
   ["size", 2, {}],
@@ -10,19 +22,26 @@ test.each([
   ["config.autoscaling", undefined, { config: { autoscaling: null } }],
   ["config.zones", [], { config: { zones: [] } }],
   ["labels", { tier: "front", new: "" }, { labels: { old: null, new: "" } }],
-])("the patch that sets %s to %j", (name, value, expected) => expect(patchBetween(pool, withValue(pool, name, value))).toEqual(expected));
+])("the patch that sets %s to %j", (name, value, expected) =>
+  expect(patchBetween(pool, withValue(pool, name, value))).toEqual(expected));
 
 test.each<[FieldSpec, unknown, string[]]>([
   [{ name: "a", label: "", type: "switch" }, undefined, ["Off"]],
   [{ name: "a", label: "", type: "duration", presets: [], zero: "Never" }, 0, ["Never"]],
   [{ name: "a", label: "", type: "duration", presets: [] }, 3600, ["1 hour"]],
-  [{ name: "a", label: "", type: "choice", options: [{ value: "on_demand", text: "On demand" }] }, "on_demand", ["On demand"]],
+  [
+    { name: "a", label: "", type: "choice", options: [{ value: "on_demand", text: "On demand" }] },
+    "on_demand",
+    ["On demand"],
+  ],
   [{ name: "a", label: "", type: "number", unit: "GiB" }, 20, ["20 GiB"]],
   [{ name: "a", label: "", type: "choices", options: [] }, [], []],
 ])("%j shows %j", (field, value, expected) => expect(describeValue(field, value)).toEqual(expected));
 
 test("an unset field has its default, and a false one does not", () => {
-  const [repair] = withDefaults([{ name: "config.auto_repair", label: "", type: "switch" }], { config: { auto_repair: true } }) as [FieldSpec];
+  const [repair] = withDefaults([{ name: "config.auto_repair", label: "", type: "switch" }], {
+    config: { auto_repair: true },
+  }) as [FieldSpec];
   expect(effectiveValue(repair, { config: { auto_repair: null } })).toBe(true);
   expect(effectiveValue(repair, { config: { auto_repair: false } })).toBe(false);
 });

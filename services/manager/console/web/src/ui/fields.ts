@@ -48,7 +48,8 @@ export type FieldSpec = Common &
 /** Attributes of an input that make the browser check its text. */
 export type TextRules = { type?: "email" | "url" | "time"; pattern?: string; maxLength?: number; title?: string };
 
-const isObject = (value: unknown): value is Json => typeof value === "object" && value !== null && !Array.isArray(value);
+const isObject = (value: unknown): value is Json =>
+  typeof value === "object" && value !== null && !Array.isArray(value);
 
 export function valueAt(object: unknown, name: string): unknown {
   return name.split(".").reduce((value, step) => (value as Json | null | undefined)?.[step], object);
@@ -65,10 +66,13 @@ export function withValue(object: unknown, name: string, value: unknown): Json {
 export function withDefaults(fields: readonly FieldSpec[], defaults: unknown): FieldSpec[] {
   // The defaults of an optional group of settings apply only once it is switched on.
   const isGroupSwitch = (field: FieldSpec) => field.type === "switch" && field.on !== undefined;
-  return fields.map((field) => (isGroupSwitch(field) ? field : { ...field, default: field.default ?? valueAt(defaults, field.name) ?? undefined }));
+  return fields.map((field) =>
+    isGroupSwitch(field) ? field : { ...field, default: field.default ?? valueAt(defaults, field.name) ?? undefined },
+  );
 }
 
-export const applicable = (fields: readonly FieldSpec[], object: unknown) => fields.filter((field) => field.when?.(object) ?? true);
+export const applicable = (fields: readonly FieldSpec[], object: unknown) =>
+  fields.filter((field) => field.when?.(object) ?? true);
 
 /** Returns the value that is in force. */
 export function effectiveValue(field: FieldSpec, object: unknown): unknown {
@@ -80,7 +84,8 @@ export function effectiveValue(field: FieldSpec, object: unknown): unknown {
 export function describeValue(field: FieldSpec, value: unknown): string[] {
   if (field.type === "switch") return [value ? "On" : "Off"];
   if (value === undefined || value === null || value === "") return [];
-  const textOf = (options: readonly Option<unknown>[] | undefined, one: unknown) => options?.find((option) => option.value === one)?.text ?? String(one);
+  const textOf = (options: readonly Option<unknown>[] | undefined, one: unknown) =>
+    options?.find((option) => option.value === one)?.text ?? String(one);
   switch (field.type) {
     case "multiline":
     case "yaml":
@@ -88,18 +93,24 @@ export function describeValue(field: FieldSpec, value: unknown): string[] {
     case "time":
       return [formatTime(String(value))];
     case "number":
-      return [[Number(value).toLocaleString(undefined, { maximumFractionDigits: 8 }), field.unit].filter(Boolean).join(" ")];
+      return [
+        [Number(value).toLocaleString(undefined, { maximumFractionDigits: 8 }), field.unit].filter(Boolean).join(" "),
+      ];
     case "duration":
       return [value === 0 && field.zero ? field.zero : formatDuration(Number(value))];
     case "choice":
     case "search":
       return [textOf(field.options, value)];
     case "choices":
-      return (value as string[]).length === 0 ? [] : [(value as string[]).map((one) => textOf(field.options, one)).join(", ")];
+      return (value as string[]).length === 0
+        ? []
+        : [(value as string[]).map((one) => textOf(field.options, one)).join(", ")];
     case "list":
       return value as string[];
     case "pairs":
-      return Object.entries(value as Json).map(([key, one]) => (field.options ? `${key}: ${textOf(field.options, one)}` : `${key}=${String(one)}`));
+      return Object.entries(value as Json).map(([key, one]) =>
+        field.options ? `${key}: ${textOf(field.options, one)}` : `${key}=${String(one)}`,
+      );
     case "rows":
       return (value as Json[]).map(field.summary);
     default:
@@ -128,6 +139,13 @@ export function overwrittenLists(patch: unknown, before: unknown, present: unkno
 export function patchBetween(before: unknown, after: unknown): Json {
   const from = new Map(Object.entries(isObject(before) ? withoutUnset(before) : {}));
   const to = new Map(Object.entries(isObject(after) ? withoutUnset(after) : {}));
-  const changed = [...new Set([...from.keys(), ...to.keys()])].filter((name) => JSON.stringify(from.get(name)) !== JSON.stringify(to.get(name)));
-  return Object.fromEntries(changed.map((name) => [name, isObject(to.get(name)) ? patchBetween(from.get(name), to.get(name)) : (to.get(name) ?? null)]));
+  const changed = [...new Set([...from.keys(), ...to.keys()])].filter(
+    (name) => JSON.stringify(from.get(name)) !== JSON.stringify(to.get(name)),
+  );
+  return Object.fromEntries(
+    changed.map((name) => [
+      name,
+      isObject(to.get(name)) ? patchBetween(from.get(name), to.get(name)) : (to.get(name) ?? null),
+    ]),
+  );
 }

@@ -34,7 +34,17 @@ export function Heading({ title, above, actions, children }: HeadingProps) {
 }
 
 /** A key figure. Put several in `<div className="stats">`. */
-export function Stat({ label, value, tone, children }: { label: string; value: ReactNode; tone?: Tone | undefined; children?: ReactNode }) {
+export function Stat({
+  label,
+  value,
+  tone,
+  children,
+}: {
+  label: string;
+  value: ReactNode;
+  tone?: Tone | undefined;
+  children?: ReactNode;
+}) {
   return (
     <div className={`stat ${tone ?? ""}`}>
       <p className="hint">{label}</p>
@@ -47,11 +57,27 @@ export function Stat({ label, value, tone, children }: { label: string; value: R
 /** Shows how much of a limit is used. It changes color at 75% and at 90%. */
 export function Meter({ label, used, limit }: { label: string; used: number; limit: number }) {
   const share = limit > 0 ? Math.min(1, used / limit) : 0;
-  return <progress className={`meter ${share >= 0.9 ? "bad" : share >= 0.75 ? "busy" : ""}`} value={share} aria-label={label} />;
+  return (
+    <progress
+      className={`meter ${share >= 0.9 ? "bad" : share >= 0.75 ? "busy" : ""}`}
+      value={share}
+      aria-label={label}
+    />
+  );
 }
 
 /** A {@link Meter} with its label and its figures. */
-export function Gauge({ label, used, limit, format }: { label: string; used: number; limit: number | undefined; format: (value: number) => string }) {
+export function Gauge({
+  label,
+  used,
+  limit,
+  format,
+}: {
+  label: string;
+  used: number;
+  limit: number | undefined;
+  format: (value: number) => string;
+}) {
   return (
     <div className="gauge hint">
       {label} <span>{limit ? `${format(used)} of ${format(limit)}` : format(used)}</span>
@@ -61,11 +87,24 @@ export function Gauge({ label, used, limit, format }: { label: string; used: num
 }
 
 /** Renders the loading or error state of a query, or its data. */
-export function Loaded<T>({ query, label, children }: { query: UseQueryResult<T>; label: string; children: (data: T) => ReactNode }) {
+export function Loaded<T>({
+  query,
+  label,
+  children,
+}: {
+  query: UseQueryResult<T>;
+  label: string;
+  children: (data: T) => ReactNode;
+}) {
   return (
     <>
       {query.isLoading && <Loading label={label} />}
-      {query.error && <ProblemNote error={asApiError(query.error)} action={<Button onClick={() => void query.refetch()}>Try again</Button>} />}
+      {query.error && (
+        <ProblemNote
+          error={asApiError(query.error)}
+          action={<Button onClick={() => void query.refetch()}>Try again</Button>}
+        />
+      )}
       {query.data !== undefined && children(query.data)}
     </>
   );

@@ -74,7 +74,18 @@ type FormDialogProps = DialogOpening & {
 };
 
 /** A dialog that contains a form. The fields are reset each time it opens. */
-export function FormDialog({ title, submit, danger, disabled, onSubmit, onOpen, onBack, wide, children, ...opening }: FormDialogProps) {
+export function FormDialog({
+  title,
+  submit,
+  danger,
+  disabled,
+  onSubmit,
+  onOpen,
+  onBack,
+  wide,
+  children,
+  ...opening
+}: FormDialogProps) {
   const [isOpen, setOpen] = useOpening(opening);
   const form = useSubmit(onSubmit, () => setOpen(false), showErrorToast);
   return (
@@ -102,7 +113,13 @@ export function FormDialog({ title, submit, danger, disabled, onSubmit, onOpen, 
                 )}
                 <Dialog.Close render={<Button>Cancel</Button>} />
                 {/* A double click on one step must not confirm the next. */}
-                <Button variant={danger ? "danger" : "primary"} type="submit" busy={form.busy} disabled={disabled} onClick={(event) => event.detail > 1 && event.preventDefault()}>
+                <Button
+                  variant={danger ? "danger" : "primary"}
+                  type="submit"
+                  busy={form.busy}
+                  disabled={disabled}
+                  onClick={(event) => event.detail > 1 && event.preventDefault()}
+                >
                   {submit}
                 </Button>
               </div>
@@ -219,7 +236,15 @@ export function ConfirmDialog({ title, confirm, typed, review, onConfirm, childr
 
 export type MenuEntry = { text: string; onSelect: () => void; checked?: boolean } | "separator" | { heading: string };
 
-export function DropMenu({ trigger, entries, align = "end" }: { trigger: Trigger; entries: MenuEntry[]; align?: "start" | "end" }) {
+export function DropMenu({
+  trigger,
+  entries,
+  align = "end",
+}: {
+  trigger: Trigger;
+  entries: MenuEntry[];
+  align?: "start" | "end";
+}) {
   return (
     <Menu.Root modal={false}>
       <Menu.Trigger render={trigger} />

@@ -20,7 +20,8 @@ type CommonProps = FieldProps & {
   placeholder?: string | undefined;
 };
 
-const optionOf = (options: readonly Option[], value: string) => options.find((one) => one.value === value) ?? { value, text: value };
+const optionOf = (options: readonly Option[], value: string) =>
+  options.find((one) => one.value === value) ?? { value, text: value };
 const textOf = (option: Option) => option.text;
 const isSame = (a: Option, b: Option) => a.value === b.value;
 
@@ -64,7 +65,8 @@ export function SearchField({ name, options, other, placeholder, value, onChange
   const [typed, setTyped] = useState<string>();
   const selected = optionOf(options, value);
   // Typing replaces the selected option.
-  const selectText = ({ currentTarget }: { currentTarget: HTMLInputElement }) => typed === undefined && currentTarget.select();
+  const selectText = ({ currentTarget }: { currentTarget: HTMLInputElement }) =>
+    typed === undefined && currentTarget.select();
   const leave = () => {
     const text = typed?.trim();
     const typedOption = options.find((one) => one.text === text);
@@ -81,7 +83,9 @@ export function SearchField({ name, options, other, placeholder, value, onChange
         onChange(option.value);
       }}
       inputValue={typed ?? selected.text}
-      onInputValueChange={(text, { reason }) => (reason === "input-change" || reason === "input-clear") && setTyped(text)}
+      onInputValueChange={(text, { reason }) =>
+        (reason === "input-change" || reason === "input-clear") && setTyped(text)
+      }
       filter={(option: Option) => option.text.toLowerCase().includes(typed?.trim().toLowerCase() ?? "")}
       itemToStringLabel={textOf}
       isItemEqualToValue={isSame}
@@ -89,7 +93,15 @@ export function SearchField({ name, options, other, placeholder, value, onChange
       autoHighlight
     >
       <div className="combobox">
-        <Combobox.Input placeholder={placeholder} required={required} onFocus={selectText} onClick={selectText} onBlur={leave} onKeyDown={keepValueOnEscape} {...described} />
+        <Combobox.Input
+          placeholder={placeholder}
+          required={required}
+          onFocus={selectText}
+          onClick={selectText}
+          onBlur={leave}
+          onKeyDown={keepValueOnEscape}
+          {...described}
+        />
         <Icon name="chevron" />
       </div>
       <OptionList label={field.label} selected={[value]} />
@@ -101,7 +113,11 @@ type MultiProps = CommonProps & { value: readonly string[]; onChange: (values: s
 
 /** Selects any number of values. */
 export function MultiField(props: MultiProps) {
-  return props.other === undefined && props.options.length <= MAX_CHECKBOXES ? <Checkboxes {...props} /> : <Chips {...props} />;
+  return props.other === undefined && props.options.length <= MAX_CHECKBOXES ? (
+    <Checkboxes {...props} />
+  ) : (
+    <Chips {...props} />
+  );
 }
 
 function Checkboxes({ name, label, hint, options, value, onChange }: MultiProps) {
@@ -109,7 +125,8 @@ function Checkboxes({ name, label, hint, options, value, onChange }: MultiProps)
   const error = useFieldError(name);
   // A stored value may no longer be offered, and must still be removable.
   const all = [...new Set([...options.map((one) => one.value), ...value])];
-  const toggle = (changed: string, checked: boolean) => onChange(all.filter((one) => (one === changed ? checked : value.includes(one))));
+  const toggle = (changed: string, checked: boolean) =>
+    onChange(all.filter((one) => (one === changed ? checked : value.includes(one))));
   return (
     <div className="field" role="group" aria-labelledby={id}>
       <span id={id} className="field-label">
@@ -120,7 +137,11 @@ function Checkboxes({ name, label, hint, options, value, onChange }: MultiProps)
           const option = optionOf(options, one);
           return (
             <div key={one} className="check-field">
-              <Checkbox label={option.text} checked={value.includes(one)} onChange={(checked) => toggle(one, checked)} />
+              <Checkbox
+                label={option.text}
+                checked={value.includes(one)}
+                onChange={(checked) => toggle(one, checked)}
+              />
               {option.hint && <p className="hint">{option.hint}</p>}
             </div>
           );
@@ -159,7 +180,11 @@ function Chips({ name, options, other, placeholder, value, onChange, ...field }:
               </Combobox.ChipRemove>
             </Combobox.Chip>
           ))}
-          <Combobox.Input placeholder={value.length === 0 ? placeholder : undefined} onKeyDown={keepValueOnEscape} {...described} />
+          <Combobox.Input
+            placeholder={value.length === 0 ? placeholder : undefined}
+            onKeyDown={keepValueOnEscape}
+            {...described}
+          />
         </Combobox.Chips>
         <Icon name="chevron" />
       </Combobox.InputGroup>

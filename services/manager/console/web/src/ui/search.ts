@@ -7,6 +7,11 @@ export function useSearchParam(name: string): [string, (value: string) => void] 
   const value = (useSearch({ strict: false }) as Record<string, string | undefined>)[name] ?? "";
   const navigate = useNavigate();
   const set = (next: string) =>
-    void navigate({ to: ".", search: (old: object) => ({ ...old, [name]: next || undefined }), replace: true, resetScroll: false } as never);
+    void navigate({
+      to: ".",
+      search: (old: object) => ({ ...old, [name]: next || undefined }),
+      replace: true,
+      resetScroll: false,
+    } as never);
   return [value, set];
 }

@@ -9,7 +9,9 @@ type SlotState = readonly [HTMLElement | null, (element: HTMLElement | null) => 
 export function createSlot() {
   const Context = createContext<SlotState | undefined>(undefined);
   return {
-    Provider: ({ children }: { children: ReactNode }) => <Context value={useState<HTMLElement | null>(null)}>{children}</Context>,
+    Provider: ({ children }: { children: ReactNode }) => (
+      <Context value={useState<HTMLElement | null>(null)}>{children}</Context>
+    ),
     Target: ({ className }: { className: string }) => <div className={className} ref={useContext(Context)?.[1]} />,
     Fill: ({ children }: { children: ReactNode }) => {
       const element = useContext(Context)?.[0];

@@ -14,7 +14,11 @@ test.each([
   const reported: unknown[] = [];
   let form: Submit | undefined;
   function Page() {
-    form = useSubmit(() => Promise.reject("refused"), undefined, (thrown) => reported.push(thrown));
+    form = useSubmit(
+      () => Promise.reject("refused"),
+      undefined,
+      (thrown) => reported.push(thrown),
+    );
     return null;
   }
   renderToString(createElement(Page));

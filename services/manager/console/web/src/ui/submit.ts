@@ -18,7 +18,11 @@ export type Submit = ReturnType<typeof useSubmit>;
  * Runs one submission at a time and tracks its error. If the form has been unmounted, the error goes to
  * `onDetachedError` instead. An action that returns "continue" has another step, so `done` is not called.
  */
-export function useSubmit(action: (form: FormData) => Promise<void | "continue">, done?: () => void, onDetachedError?: (thrown: unknown) => void) {
+export function useSubmit(
+  action: (form: FormData) => Promise<void | "continue">,
+  done?: () => void,
+  onDetachedError?: (thrown: unknown) => void,
+) {
   const [busy, setBusy] = useState(false);
   const [error, setError] = useState<ApiError>();
   return {
@@ -34,7 +38,8 @@ export function useSubmit(action: (form: FormData) => Promise<void | "continue">
       action(new FormData(form))
         .then(
           (outcome) => outcome !== "continue" && done?.(),
-          (thrown: unknown) => (onDetachedError && !form.isConnected ? onDetachedError(thrown) : setError(asApiError(thrown))),
+          (thrown: unknown) =>
+            onDetachedError && !form.isConnected ? onDetachedError(thrown) : setError(asApiError(thrown)),
         )
         .finally(() => setBusy(false));
     },

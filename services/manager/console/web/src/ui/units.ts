@@ -2,17 +2,23 @@
 
 /** Returns a moment in the browser's time zone, such as "Mar 4, 2027, 3:05 PM". */
 export const formatTime = (time: string | number, precision: "minutes" | "seconds" = "minutes") =>
-  new Date(time).toLocaleString(undefined, { dateStyle: "medium", timeStyle: precision === "minutes" ? "short" : "medium" });
+  new Date(time).toLocaleString(undefined, {
+    dateStyle: "medium",
+    timeStyle: precision === "minutes" ? "short" : "medium",
+  });
 
 /** Returns the value of a `datetime-local` input for a time, in whole seconds. */
 export function localInput(time: string | number): string {
   const date = new Date(time);
-  return Number.isNaN(date.getTime()) ? "" : new Date(date.getTime() - date.getTimezoneOffset() * 60_000).toISOString().slice(0, 19);
+  return Number.isNaN(date.getTime())
+    ? ""
+    : new Date(date.getTime() - date.getTimezoneOffset() * 60_000).toISOString().slice(0, 19);
 }
 
 export const counted = (count: number, noun: string) => `${count.toLocaleString()} ${noun}${count === 1 ? "" : "s"}`;
 
-export const compact = (value: number) => value.toLocaleString(undefined, { notation: "compact", maximumSignificantDigits: 3 });
+export const compact = (value: number) =>
+  value.toLocaleString(undefined, { notation: "compact", maximumSignificantDigits: 3 });
 
 export const capitalized = (text: string) => `${text.charAt(0).toUpperCase()}${text.slice(1)}`;
 

@@ -21,7 +21,11 @@ export default function People({ path }: { path: string }) {
   const remove = (entry: AccessEntry, who: string) => (
     <ConfirmDialog
       title={`Remove the access of ${who}?`}
-      trigger={<Button variant="quiet" icon="trash" aria-label={`Remove the access of ${who}`}>Remove</Button>}
+      trigger={
+        <Button variant="quiet" icon="trash" aria-label={`Remove the access of ${who}`}>
+          Remove
+        </Button>
+      }
       confirm="Remove"
       review={() => calls.dryRun(org, cluster.id, "delete_access_entry", { name: entry.name })}
       onConfirm={async () => {
@@ -59,7 +63,13 @@ export default function People({ path }: { path: string }) {
           </Table>
         )}
       </Loaded>
-      {can("repair_access") && <Card title="Repair access" description="Use this if kubeconfigs or joining machines are refused after a change to RBAC." actions={<Repair />} />}
+      {can("repair_access") && (
+        <Card
+          title="Repair access"
+          description="Use this if kubeconfigs or joining machines are refused after a change to RBAC."
+          actions={<Repair />}
+        />
+      )}
     </div>
   );
 }

@@ -15,7 +15,14 @@ import { InvitationNote } from "../organization/InvitationNote";
 import { refreshResources, useResource, useResources } from "../Resource";
 import { entryName, GROUPS, higherAccess, LEVELS, principalName } from "./principals";
 
-type Draft = { principal?: string; policy: AccessPolicy; whole_cluster?: boolean; namespaces?: string[]; invite?: boolean; promote?: boolean };
+type Draft = {
+  principal?: string;
+  policy: AccessPolicy;
+  whole_cluster?: boolean;
+  namespaces?: string[];
+  invite?: boolean;
+  promote?: boolean;
+};
 
 /** With `entry`, it changes that entry. With `namespace`, that one is selected at first. */
 export function Share({ entry, namespace }: { entry?: AccessEntry; namespace?: string }) {
@@ -25,10 +32,17 @@ export function Share({ entry, namespace }: { entry?: AccessEntry; namespace?: s
   const verb = entry ? "Edit" : "Share";
   return (
     <>
-      <Button variant={subject ? "quiet" : "plain"} icon={entry ? "edit" : "people"} aria-label={subject && `${verb} ${subject}`} onClick={() => setOpen(true)}>
+      <Button
+        variant={subject ? "quiet" : "plain"}
+        icon={entry ? "edit" : "people"}
+        aria-label={subject && `${verb} ${subject}`}
+        onClick={() => setOpen(true)}
+      >
         {verb}
       </Button>
-      {isOpen && <ShareDialog entry={entry} namespace={namespace} onInvited={setInvited} onClose={() => setOpen(false)} />}
+      {isOpen && (
+        <ShareDialog entry={entry} namespace={namespace} onInvited={setInvited} onClose={() => setOpen(false)} />
+      )}
       {invited && !isOpen && (
         <InfoDialog title={`${invited.user.email} is invited`} onClose={() => setInvited(undefined)}>
           <InvitationNote of={invited} />
@@ -48,23 +62,36 @@ function usePrincipals(): { options: Option[]; members: Member[] | undefined; ha
   const needsEntry = ({ role }: { role: string }) => role === "developer" || role === "viewer";
   const named = (value: string): Option => ({ value, text: principalName(value, tokens) });
   const options = [
-    ...(members ?? []).filter(needsEntry).map(({ user, role }) => ({ value: user.email, text: user.email, hint: [user.name, role].filter(Boolean).join(", ") })),
+    ...(members ?? []).filter(needsEntry).map(({ user, role }) => ({
+      value: user.email,
+      text: user.email,
+      hint: [user.name, role].filter(Boolean).join(", "),
+    })),
     ...accounts.filter(needsEntry).map(({ name }) => named(`service-account:${name}`)),
-    ...tokens.filter((token) => token.organization === org && !token.principal && needsEntry(token)).map(({ id }) => named(`token:${id}`)),
+    ...tokens
+      .filter((token) => token.organization === org && !token.principal && needsEntry(token))
+      .map(({ id }) => named(`token:${id}`)),
     ...GROUPS,
   ];
   return { options, members, hasSingleSignOn: Boolean(provider?.issuer) };
 }
 
-type DialogProps = { entry: AccessEntry | undefined; namespace: string | undefined; onInvited: (member: Member) => void; onClose: () => void };
+type DialogProps = {
+  entry: AccessEntry | undefined;
+  namespace: string | undefined;
+  onInvited: (member: Member) => void;
+  onClose: () => void;
+};
 
 function ShareDialog({ entry, namespace, onInvited, onClose }: DialogProps) {
   const { org, cluster } = useCluster();
   const path = `${calls.cluster(org, cluster.id)}/access-entries`;
   const { options, members, hasSingleSignOn } = usePrincipals();
   const namespaces = useNamespaceOptions(true);
-  const memberOf = ({ principal }: Draft) => members?.find(({ user }) => user.email.toLowerCase() === principal?.toLowerCase());
-  const isNewcomer = (draft: Draft) => !entry && members !== undefined && /^[^:\s]+@\S+$/.test(draft.principal ?? "") && !memberOf(draft);
+  const memberOf = ({ principal }: Draft) =>
+    members?.find(({ user }) => user.email.toLowerCase() === principal?.toLowerCase());
+  const isNewcomer = (draft: Draft) =>
+    !entry && members !== undefined && /^[^:\s]+@\S+$/.test(draft.principal ?? "") && !memberOf(draft);
   const isCapped = (draft: Draft) => memberOf(draft)?.role === "viewer" && draft.policy !== "view";
   const invites = (draft: Draft) => isNewcomer(draft) && (draft.invite ?? !hasSingleSignOn);
   const promotes = (draft: Draft) => isCapped(draft) && draft.promote !== false;
@@ -72,7 +99,16 @@ function ShareDialog({ entry, namespace, onInvited, onClose }: DialogProps) {
   // A viewer would also see every other cluster that is open to viewers, so a newcomer becomes a developer.
   const developer = "A developer sees only the clusters that are shared with them, and can create their own.";
   const fields: FieldSpec[] = [
-    { name: "principal", label: "Person", type: "search", options, other: "Use this address", empty: "Choose, or type an address", required: true, when: () => !entry },
+    {
+      name: "principal",
+      label: "Person",
+      type: "search",
+      options,
+      other: "Use this address",
+      empty: "Choose, or type an address",
+      required: true,
+      when: () => !entry,
+    },
     {
       name: "invite",
       label: `Invite them to ${org} as a developer`,
@@ -82,18 +118,39 @@ function ShareDialog({ entry, namespace, onInvited, onClose }: DialogProps) {
       hint: hasSingleSignOn ? "Leave this off if they use single sign-on." : `They are not a member yet. ${developer}`,
     },
     { name: "policy", label: "Level", type: "choice", cards: true, options: LEVELS, required: true },
-    { name: "promote", label: "Make them a developer", type: "switch", default: true, when: isCapped, hint: `A viewer can only ever view. ${developer}` },
+    {
+      name: "promote",
+      label: "Make them a developer",
+      type: "switch",
+      default: true,
+      when: isCapped,
+      hint: `A viewer can only ever view. ${developer}`,
+    },
     { name: "whole_cluster", label: "The whole cluster", type: "switch" },
-    { name: "namespaces", label: "Namespaces", type: "choices", options: namespaces, other: namespaces.length === 0 ? "Use this name" : undefined, when: (draft: Draft) => !draft.whole_cluster },
+    {
+      name: "namespaces",
+      label: "Namespaces",
+      type: "choices",
+      options: namespaces,
+      other: namespaces.length === 0 ? "Use this name" : undefined,
+      when: (draft: Draft) => !draft.whole_cluster,
+    },
   ];
 
   const entryOf = async (draft: Draft): Promise<AccessEntry> => {
     if (!draft.whole_cluster && !draft.namespaces?.length) {
-      throw new ApiError(0, "Nothing is shared", "", undefined, [{ path: ["namespaces"], detail: "Choose at least one, or share the whole cluster." }]);
+      throw new ApiError(0, "Nothing is shared", "", undefined, [
+        { path: ["namespaces"], detail: "Choose at least one, or share the whole cluster." },
+      ]);
     }
     const typed = memberOf(draft)?.user.email ?? draft.principal ?? "";
     const principal = isNewcomer(draft) && hasSingleSignOn && !invites(draft) ? `sso:${typed}` : typed;
-    const name = entry?.name ?? entryName(principal, (await calls.all<AccessEntry>(path)).map((one) => one.name));
+    const name =
+      entry?.name ??
+      entryName(
+        principal,
+        (await calls.all<AccessEntry>(path)).map((one) => one.name),
+      );
     return { name, principal, policy: draft.policy, namespaces: draft.whole_cluster ? [] : (draft.namespaces ?? []) };
   };
   const review = async (_: object, draft: Draft) => {
@@ -102,7 +159,10 @@ function ShareDialog({ entry, namespace, onInvited, onClose }: DialogProps) {
     const examined = { ...desired, ...((invites(draft) || promotes(draft)) && { principal: "role:developer" }) };
     const impact = await calls.dryRun(org, cluster.id, "set_access_entry", { entry: examined });
     const kept = higherAccess(desired, await calls.all<AccessEntry>(path));
-    return { needs_confirmation: impact.needs_confirmation || kept.length > 0, messages: [...kept, ...impact.messages] };
+    return {
+      needs_confirmation: impact.needs_confirmation || kept.length > 0,
+      messages: [...kept, ...impact.messages],
+    };
   };
   const save = async (_: object, draft: Draft) => {
     const { name, ...rest } = await entryOf(draft);
@@ -110,12 +170,33 @@ function ShareDialog({ entry, namespace, onInvited, onClose }: DialogProps) {
     if (member && promotes(draft)) await calls.changeMember(org, member.user.id, "developer");
     if (invites(draft)) onInvited(await calls.addMember(org, rest.principal, "developer"));
     // If the entry fails, the next attempt must know of the new member.
-    await request(entry ? `${path}/${name}` : path, { method: entry ? "PATCH" : "POST", body: entry ? rest : { name, ...rest } }).finally(refreshResources);
+    await request(entry ? `${path}/${name}` : path, {
+      method: entry ? "PATCH" : "POST",
+      body: entry ? rest : { name, ...rest },
+    }).finally(refreshResources);
     showToast(`Shared with ${principalName(rest.principal)}`, rest.namespaces?.join(", ") || "The whole cluster");
   };
 
-  const initial: Draft = entry ? { principal: entry.principal, policy: entry.policy, whole_cluster: !entry.namespaces?.length, namespaces: entry.namespaces ?? [] } : { policy: "edit", namespaces: namespace ? [namespace] : [] };
+  const initial: Draft = entry
+    ? {
+        principal: entry.principal,
+        policy: entry.policy,
+        whole_cluster: !entry.namespaces?.length,
+        namespaces: entry.namespaces ?? [],
+      }
+    : { policy: "edit", namespaces: namespace ? [namespace] : [] };
   const title = entry ? `Access of ${principalName(entry.principal)}` : `Share ${cluster.name}`;
   const reload = entry && (() => request(`${path}/${entry.name}`));
-  return <EditDialog title={title} submit={entry ? "Save" : "Share"} fields={fields} object={initial} review={review} reload={reload} onSave={save} onClose={onClose} />;
+  return (
+    <EditDialog
+      title={title}
+      submit={entry ? "Save" : "Share"}
+      fields={fields}
+      object={initial}
+      review={review}
+      reload={reload}
+      onSave={save}
+      onClose={onClose}
+    />
+  );
 }

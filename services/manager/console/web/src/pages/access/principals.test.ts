@@ -14,7 +14,8 @@ test.each([
   ["token:1", "API token CI"],
   ["sso:ann@example.com", "ann@example.com, with single sign-on"],
   ["ann@example.com", "ann@example.com"],
-])("the name of %s", (principal, expected) => expect(principalName(principal, [{ id: "1", description: "CI" }])).toBe(expected));
+])("the name of %s", (principal, expected) =>
+  expect(principalName(principal, [{ id: "1", description: "CI" }])).toBe(expected));
 
 test.each([
   ["view", ["web"], 1],
@@ -23,5 +24,7 @@ test.each([
   ["admin", ["web"], 0],
 ] as const)("sharing %s on %j with someone who may edit web", (policy, namespaces, warnings) => {
   const existing = { name: "bob", principal: "bob@example.com", policy: "edit" as const, namespaces: ["web"] };
-  expect(higherAccess({ ...existing, name: "bob-2", policy, namespaces: [...namespaces] }, [existing])).toHaveLength(warnings);
+  expect(higherAccess({ ...existing, name: "bob-2", policy, namespaces: [...namespaces] }, [existing])).toHaveLength(
+    warnings,
+  );
 });

@@ -48,8 +48,18 @@ function Verification({ path }: { path: string }) {
   });
   return (
     <Card title="Email address">
-      <Form form={form} buttons={<Button variant="primary" type="submit" busy={form.busy}>{code ? "Verify my address" : "Send link"}</Button>}>
-        <p>Your address is not verified. Until it is, a password reset also ends your second factor, API tokens and kubeconfigs.</p>
+      <Form
+        form={form}
+        buttons={
+          <Button variant="primary" type="submit" busy={form.busy}>
+            {code ? "Verify my address" : "Send link"}
+          </Button>
+        }
+      >
+        <p>
+          Your address is not verified. Until it is, a password reset also ends your second factor, API tokens and
+          kubeconfigs.
+        </p>
       </Form>
     </Card>
   );
@@ -73,14 +83,31 @@ function Totp({ path, account }: { path: string; account: AccountSecurity }) {
   });
   return (
     <Card title="Second factor">
-      {recoveryCodes && <SecretNote title="Store this list of recovery codes. Each code replaces the app once." label="the recovery codes" text={recoveryCodes.join("\n")} />}
-      <Form key={step} form={form} buttons={<Button variant="primary" type="submit" busy={form.busy}>{step}</Button>}>
+      {recoveryCodes && (
+        <SecretNote
+          title="Store this list of recovery codes. Each code replaces the app once."
+          label="the recovery codes"
+          text={recoveryCodes.join("\n")}
+        />
+      )}
+      <Form
+        key={step}
+        form={form}
+        buttons={
+          <Button variant="primary" type="submit" busy={form.busy}>
+            {step}
+          </Button>
+        }
+      >
         {step === "Set up" && <p>Require a code from an authenticator app when you sign in with your password.</p>}
-        {step === "Turn off" && <p>Signing in requires a code. You have {account.recovery_codes_left} unused recovery codes.</p>}
+        {step === "Turn off" && (
+          <p>Signing in requires a code. You have {account.recovery_codes_left} unused recovery codes.</p>
+        )}
         {step === "Turn on" && key ? (
           <>
             <p>
-              Add this key to your authenticator app, or <a href={key.uri}>open it in the app</a>. Then enter the app's code.
+              Add this key to your authenticator app, or <a href={key.uri}>open it in the app</a>. Then enter the app's
+              code.
             </p>
             <CopyBlock secret label="the key" text={key.secret} />
             <TextField label="Authentication code" name="code" autoComplete="one-time-code" required />
@@ -88,7 +115,9 @@ function Totp({ path, account }: { path: string; account: AccountSecurity }) {
         ) : (
           <TextField label="Password" name="password" type="password" autoComplete="current-password" required />
         )}
-        {step === "Turn off" && <TextField label="Authentication code" name="totp_code" autoComplete="one-time-code" required />}
+        {step === "Turn off" && (
+          <TextField label="Authentication code" name="totp_code" autoComplete="one-time-code" required />
+        )}
       </Form>
     </Card>
   );

@@ -18,7 +18,18 @@ type AuditEvent = {
 };
 
 const VERBS = plainOptions(["get", "list", "watch", "create", "update", "patch", "delete", "deletecollection"]);
-const RESOURCES = plainOptions(["secrets", "configmaps", "pods", "pods/exec", "pods/portforward", "deployments", "services", "namespaces", "rolebindings", "clusterrolebindings"]);
+const RESOURCES = plainOptions([
+  "secrets",
+  "configmaps",
+  "pods",
+  "pods/exec",
+  "pods/portforward",
+  "deployments",
+  "services",
+  "namespaces",
+  "rolebindings",
+  "clusterrolebindings",
+]);
 
 function user({ user, impersonatedUser, annotations }: AuditEvent) {
   // The users from whom the credential is derived.
@@ -32,7 +43,8 @@ function user({ user, impersonatedUser, annotations }: AuditEvent) {
   );
 }
 
-const action = ({ verb, objectRef, requestURI }: AuditEvent) => `${verb} ${objectRef ? [objectRef.resource, objectRef.subresource].filter(Boolean).join("/") : requestURI}`;
+const action = ({ verb, objectRef, requestURI }: AuditEvent) =>
+  `${verb} ${objectRef ? [objectRef.resource, objectRef.subresource].filter(Boolean).join("/") : requestURI}`;
 
 export default function Audit({ path }: { path: string }) {
   const any = { type: "search", other: "Search for this", empty: "Any" } as const;

@@ -11,7 +11,10 @@ export default function ControlPlaneLog({ path }: { path: string }) {
     <LogSearch<ControlPlaneLogEntry>
       title="Control plane errors"
       path={`${path}/logs`}
-      filters={[{ name: "component", label: "Component", type: "choice", options: COMPONENTS, empty: "Any" }, sinceFilter]}
+      filters={[
+        { name: "component", label: "Component", type: "choice", options: COMPONENTS, empty: "Any" },
+        sinceFilter,
+      ]}
       time={(entry) => entry.time}
       columns={[
         ["Component", (entry) => capitalized(entry.component)],

@@ -25,13 +25,20 @@ function lastSeen(event: Event) {
   );
 }
 
-const typeBadge = (event: Event) => <Badge tone={event.type === "Warning" ? "bad" : "idle"}>{event.type || "Normal"}</Badge>;
+const typeBadge = (event: Event) => (
+  <Badge tone={event.type === "Warning" ? "bad" : "idle"}>{event.type || "Normal"}</Badge>
+);
 
 const columns: readonly Column<Event>[] = [
   { title: "Last seen", width: 7, value: (event) => -eventTime(event), cell: lastSeen },
   { title: "Type", width: 7.5, value: (event) => event.type ?? "", cell: typeBadge },
   { title: "Reason", width: 11, value: (event) => event.reason ?? "" },
-  { title: "Object", width: 13, value: objectText, cell: (event) => <ObjectLink of={event.involvedObject ?? {}}>{objectText(event)}</ObjectLink> },
+  {
+    title: "Object",
+    width: 13,
+    value: objectText,
+    cell: (event) => <ObjectLink of={event.involvedObject ?? {}}>{objectText(event)}</ObjectLink>,
+  },
   { title: "Message", width: 24, value: (event) => event.message ?? "" },
 ];
 
@@ -43,18 +50,37 @@ export default function Events() {
   const path = resourcePath({ group: "", version: "v1", plural: "events", namespaced: true }, useNamespace());
   const events = useCollection<Event>(revision ? undefined : path);
   const [type, setType] = useSearchParam("type");
-  const rows = useMemo(() => events.items.filter((one) => !type || one.type === type).sort((a, b) => eventTime(b) - eventTime(a)), [events.items, type]);
+  const rows = useMemo(
+    () => events.items.filter((one) => !type || one.type === type).sort((a, b) => eventTime(b) - eventTime(a)),
+    [events.items, type],
+  );
   const empty = revision ? (
     <Empty title="Events are not part of the history">Go back to the present to see them.</Empty>
   ) : (
     <Empty title={`No ${type ? "warnings" : "events"} in the last hour`}>New ones appear here automatically.</Empty>
   );
-  const toolbar = <Segmented label="Event type" options={["All", "Warnings"]} value={type ? "Warnings" : "All"} onChange={(value) => setType(value === "All" ? "" : "Warning")} />;
+  const toolbar = (
+    <Segmented
+      label="Event type"
+      options={["All", "Warnings"]}
+      value={type ? "Warnings" : "All"}
+      onChange={(value) => setType(value === "All" ? "" : "Warning")}
+    />
+  );
   return (
     <>
       <Heading title="Events" actions={<NamespaceSelect />} />
       <Collection of={events} label="events" empty={empty}>
-        <DataTable label="Events" rows={rows} columns={columns} id={keyOf} keywords={namespaceOf} filterParam="q" toolbar={toolbar} empty={empty} />
+        <DataTable
+          label="Events"
+          rows={rows}
+          columns={columns}
+          id={keyOf}
+          keywords={namespaceOf}
+          filterParam="q"
+          toolbar={toolbar}
+          empty={empty}
+        />
       </Collection>
     </>
   );

@@ -38,7 +38,9 @@ export function Result({ status }: { status: number | null | undefined }) {
 
 export function LogSearch<T>({ title, path, filters, time, columns, empty }: Props<T>) {
   const saved = useSearch({ strict: false }) as Filter;
-  const search = String(new URLSearchParams(filters.map(({ name }) => [name, saved[name] ?? ""]).filter(([, text]) => text)));
+  const search = String(
+    new URLSearchParams(filters.map(({ name }) => [name, saved[name] ?? ""]).filter(([, text]) => text)),
+  );
   const [reloads, setReloads] = useState(0);
   const [opened, setOpened] = useState<T>();
   const log = useInfiniteQuery({
@@ -57,17 +59,24 @@ export function LogSearch<T>({ title, path, filters, time, columns, empty }: Pro
   const gaps = new Set(log.data?.pages.flatMap((page) => page.gaps ?? []));
   for (const entry of entries) {
     const omitted = valueAt(entry, "omitted");
-    if (omitted) gaps.add(`after ${formatTime(time(entry), "seconds")}, ${String(omitted)} more refused requests were only counted`);
+    if (omitted)
+      gaps.add(
+        `after ${formatTime(time(entry), "seconds")}, ${String(omitted)} more refused requests were only counted`,
+      );
   }
   return (
     <div className="stack">
-      {filters.length > 0 && <Filters key={search} fields={filters} saved={saved} onReload={() => setReloads(reloads + 1)} />}
+      {filters.length > 0 && (
+        <Filters key={search} fields={filters} saved={saved} onReload={() => setReloads(reloads + 1)} />
+      )}
       {log.isPending && <Loading label={title.toLowerCase()} />}
       {log.error && <ProblemNote error={asApiError(log.error)} />}
       {[...gaps].map((gap) => (
         <Note key={gap}>The log has a gap: {gap}</Note>
       ))}
-      {log.data && entries.length === 0 && !log.hasNextPage && <Empty title="No entries">{search ? "Change or clear the filters." : empty}</Empty>}
+      {log.data && entries.length === 0 && !log.hasNextPage && (
+        <Empty title="No entries">{search ? "Change or clear the filters." : empty}</Empty>
+      )}
       {entries.length > 0 && (
         <Table label={title} head={["Time", ...columns.map(([name]) => name), ""]}>
           {entries.map((entry, index) => (

@@ -4,7 +4,15 @@ import type { ManagementAuditEvent } from "../../api/types";
 import { plainOptions } from "../../ui/controls";
 import { LogSearch, Result, sinceFilter, untilFilter } from "./LogSearch";
 
-const COMMON_ACTIONS = plainOptions(["clusters.create", "clusters.update", "clusters.delete", "clusters.settings.update", "members.create", "members.delete", "tokens.create"]);
+const COMMON_ACTIONS = plainOptions([
+  "clusters.create",
+  "clusters.update",
+  "clusters.delete",
+  "clusters.settings.update",
+  "members.create",
+  "members.delete",
+  "tokens.create",
+]);
 
 function actor({ actor: { name, address } }: ManagementAuditEvent) {
   return (
@@ -19,7 +27,12 @@ function action({ action, refusal, diff }: ManagementAuditEvent) {
   return (
     <>
       {action}
-      <div className="hint">{refusal ?? Object.keys(diff ?? {}).join(", ").replaceAll("_", " ")}</div>
+      <div className="hint">
+        {refusal ??
+          Object.keys(diff ?? {})
+            .join(", ")
+            .replaceAll("_", " ")}
+      </div>
     </>
   );
 }
@@ -31,7 +44,14 @@ export default function ManagementAudit({ path }: { path: string }) {
       path={`${path}/audit-events`}
       filters={[
         { name: "actor", label: "Actor", empty: "Anyone" },
-        { name: "action", label: "Action", type: "search", options: COMMON_ACTIONS, other: "Search for this", empty: "Any" },
+        {
+          name: "action",
+          label: "Action",
+          type: "search",
+          options: COMMON_ACTIONS,
+          other: "Search for this",
+          empty: "Any",
+        },
         { name: "cluster", label: "Cluster", empty: "Any, also a deleted one" },
         sinceFilter,
         untilFilter,

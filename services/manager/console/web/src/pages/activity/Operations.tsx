@@ -9,7 +9,8 @@ import { operationTitle } from "./operationTitle";
 export default function Operations() {
   const { org, cluster } = useCluster();
   const operations = operationsOf(useLive(org), cluster);
-  if (operations.length === 0) return <Empty title="No recent operations">Upgrades, restores and changes of node pools appear here.</Empty>;
+  if (operations.length === 0)
+    return <Empty title="No recent operations">Upgrades, restores and changes of node pools appear here.</Empty>;
   return (
     <Table label="Operations" head={["Started", "State", "Operation", "By", "Took"]}>
       {operations.map((operation) => (
@@ -23,7 +24,12 @@ export default function Operations() {
             <div className="hint">{operation.message}</div>
           </td>
           <td>{operation.actor?.name}</td>
-          <td>{operation.finished_at && formatDuration(Math.max(1, (Date.parse(operation.finished_at) - Date.parse(operation.created_at)) / 1000))}</td>
+          <td>
+            {operation.finished_at &&
+              formatDuration(
+                Math.max(1, (Date.parse(operation.finished_at) - Date.parse(operation.created_at)) / 1000),
+              )}
+          </td>
         </tr>
       ))}
     </Table>

@@ -22,4 +22,5 @@ const TITLES: Record<OperationKind, string> = {
 };
 
 /** Says what an operation does, on a page that already names its cluster. */
-export const operationTitle = ({ kind, target }: Operation) => `${TITLES[kind] ?? kind}${kind.startsWith("cluster.") ? "" : ` ${target}`}`;
+export const operationTitle = ({ kind, target }: Operation) =>
+  `${TITLES[kind] ?? kind}${kind.startsWith("cluster.") ? "" : ` ${target}`}`;

@@ -9,8 +9,19 @@ import { platformName, useClients } from "../clients";
 import { ResourceCard } from "../Resource";
 
 const fields: readonly FieldSpec[] = [
-  { name: "version", label: "Version", hint: "Copy the first five values from “roadstead fleet agent-release sign”.", empty: "None: agents are not updated" },
-  { name: "architecture", label: "Architecture", type: "search", options: plainOptions(["x86_64", "aarch64"]), other: "Use this name" },
+  {
+    name: "version",
+    label: "Version",
+    hint: "Copy the first five values from “roadstead fleet agent-release sign”.",
+    empty: "None: agents are not updated",
+  },
+  {
+    name: "architecture",
+    label: "Architecture",
+    type: "search",
+    options: plainOptions(["x86_64", "aarch64"]),
+    other: "Use this name",
+  },
   { name: "sha256", label: "SHA-256 digest" },
   { name: "signature", label: "Signature" },
   { name: "public_key", label: "Public key" },
@@ -27,7 +38,10 @@ export default function AgentRelease({ path }: { path: string }) {
         <Loaded query={useClients()} label="the clients">
           {({ version, files }) =>
             files.length === 0 ? (
-              <Empty title="No clients are published">Tenants cannot get the CLI or the Terraform provider until you publish them. The operator guide has the steps.</Empty>
+              <Empty title="No clients are published">
+                Tenants cannot get the CLI or the Terraform provider until you publish them. The operator guide has the
+                steps.
+              </Empty>
             ) : (
               <Table label="Clients" head={["Program", "Version", "Platform", "Size"]}>
                 {files.map((file) => (

@@ -49,7 +49,12 @@ function ZoneActions({ zone, cells }: { zone: string; cells: readonly CellInfo[]
   return (
     <>
       {hasCell("active") && (
-        <ConfirmDialog title={`Drain the zone ${zone}?`} trigger={<Button aria-label={`Drain zone ${zone}`}>Drain zone</Button>} confirm="Drain" onConfirm={() => setState("draining")}>
+        <ConfirmDialog
+          title={`Drain the zone ${zone}?`}
+          trigger={<Button aria-label={`Drain zone ${zone}`}>Drain zone</Button>}
+          confirm="Drain"
+          onConfirm={() => setState("draining")}
+        >
           <Polled label="the effects" id={zone} load={() => request<ZoneInfo>(path)}>
             {(info) => <ZoneDrainEffects zone={info} />}
           </Polled>
@@ -68,10 +73,18 @@ function ZoneDrainEffects({ zone: { active_cells, draining_cells, leaders, drain
   return (
     <div className="stack">
       <p>
-        This moves {counted(leaders, "leader")} and {counted(drain.moving_replicas, "replica")} off {counted(active_cells.length + draining_cells.length, "cell")}. The zone gets no new replicas until you resume it.
+        This moves {counted(leaders, "leader")} and {counted(drain.moving_replicas, "replica")} off{" "}
+        {counted(active_cells.length + draining_cells.length, "cell")}. The zone gets no new replicas until you resume
+        it.
       </p>
-      {drain.staying_replicas > 0 && <p>No other cell can take {counted(drain.staying_replicas, "replica")}, which will stay.</p>}
-      {drain.dependent_clusters > 0 && <Note tone="busy">After the drain, stopping the zone still makes {counted(drain.dependent_clusters, "cluster")} unavailable.</Note>}
+      {drain.staying_replicas > 0 && (
+        <p>No other cell can take {counted(drain.staying_replicas, "replica")}, which will stay.</p>
+      )}
+      {drain.dependent_clusters > 0 && (
+        <Note tone="busy">
+          After the drain, stopping the zone still makes {counted(drain.dependent_clusters, "cluster")} unavailable.
+        </Note>
+      )}
     </div>
   );
 }
@@ -87,15 +100,23 @@ function CellTile({ cell }: { cell: CellInfo }) {
     await request(`/cells/${encodeURIComponent(name)}`, { method: "PATCH", body: { state: desired } });
     await refreshFleet();
   };
-  const meter = (label: string, used: number, limit: number | undefined, format: (value: number) => string) => <Gauge label={label} used={used} limit={limit} format={format} />;
+  const meter = (label: string, used: number, limit: number | undefined, format: (value: number) => string) => (
+    <Gauge label={label} used={used} limit={limit} format={format} />
+  );
   return (
     <div className="cell-tile" role="group" aria-label={`Cell ${name}`}>
       <header>
         <strong>{name}</strong>
         <Badge tone={problem ? "bad" : state === "draining" ? "busy" : "good"}>{problem || state}</Badge>
         {state === "active" && (
-          <ConfirmDialog title={`Drain the cell ${name}?`} trigger={<Button aria-label={`Drain ${name}`}>Drain</Button>} confirm="Drain" onConfirm={() => setState("draining")}>
-            Its leaders and replicas move to other cells, and it gets no new replicas until you resume it. A replica that no other cell can take stays.
+          <ConfirmDialog
+            title={`Drain the cell ${name}?`}
+            trigger={<Button aria-label={`Drain ${name}`}>Drain</Button>}
+            confirm="Drain"
+            onConfirm={() => setState("draining")}
+          >
+            Its leaders and replicas move to other cells, and it gets no new replicas until you resume it. A replica
+            that no other cell can take stays.
           </ConfirmDialog>
         )}
         {state === "draining" && (
@@ -104,10 +125,25 @@ function CellTile({ cell }: { cell: CellInfo }) {
           </Button>
         )}
       </header>
-      <p className="hint">{[cell.host && `Host ${cell.host}`, cell.dedicated && "dedicated", cell.shard && cell.shard !== "default" && `shard ${cell.shard}`].filter(Boolean).join(", ")}</p>
+      <p className="hint">
+        {[
+          cell.host && `Host ${cell.host}`,
+          cell.dedicated && "dedicated",
+          cell.shard && cell.shard !== "default" && `shard ${cell.shard}`,
+        ]
+          .filter(Boolean)
+          .join(", ")}
+      </p>
       {meter("Replicas", cell.clusters, cell.capacity, (count) => count.toLocaleString())}
-      {resources && meter("Memory", resources.memory_total_bytes - resources.memory_free_bytes, resources.memory_total_bytes, bytes)}
-      {resources && meter("Disk", resources.disk_total_bytes - resources.disk_free_bytes, resources.disk_total_bytes, bytes)}
+      {resources &&
+        meter(
+          "Memory",
+          resources.memory_total_bytes - resources.memory_free_bytes,
+          resources.memory_total_bytes,
+          bytes,
+        )}
+      {resources &&
+        meter("Disk", resources.disk_total_bytes - resources.disk_free_bytes, resources.disk_total_bytes, bytes)}
       {state !== "active" && <DrainProgress cell={cell} />}
     </div>
   );
@@ -118,8 +154,15 @@ function DrainProgress({ cell: { name, clusters, leaders = 0, stuck = [] } }: { 
   const [initial] = useState(clusters);
   return (
     <>
-      <p role="status">{clusters === 0 ? "Drained. The cell can be stopped." : `Left to move: ${counted(clusters, "replica")}, ${counted(leaders, "leader")}`}</p>
-      <Progress label={`Drain of ${name}`} value={clusters === 0 ? 100 : 100 - (100 * clusters) / Math.max(initial, clusters)} />
+      <p role="status">
+        {clusters === 0
+          ? "Drained. The cell can be stopped."
+          : `Left to move: ${counted(clusters, "replica")}, ${counted(leaders, "leader")}`}
+      </p>
+      <Progress
+        label={`Drain of ${name}`}
+        value={clusters === 0 ? 100 : 100 - (100 * clusters) / Math.max(initial, clusters)}
+      />
       {stuck.map((reason) => (
         <p key={reason} className="hint">
           {reason}

@@ -18,7 +18,13 @@ const safeguards: readonly FieldSpec[] = [
   ["replica_digest", "Set aside a replica that differs"],
   ["backup_history", "Stop a replica that is behind its backup"],
   ["clock", "Ignore a wrong clock"],
-].map(([name = "", label = ""]) => ({ name, label, type: "switch", default: true, hint: "If this is off, a finding only raises its alert." }));
+].map(([name = "", label = ""]) => ({
+  name,
+  label,
+  type: "switch",
+  default: true,
+  hint: "If this is off, a finding only raises its alert.",
+}));
 
 export function Safeguards() {
   return <ResourceCard title="Safeguards" path="/fleet/safeguards" fields={safeguards} editable />;
@@ -40,7 +46,9 @@ export function DataSafety({ status }: { status: FleetStatus }) {
           The brake has been applied since {formatTime(brake.applied_at)}: {brake.reason}
         </Note>
       ) : (
-        <p>The brake is released. Apply it during an incident, so that nothing is purged, pruned or deleted in a cloud.</p>
+        <p>
+          The brake is released. Apply it during an incident, so that nothing is purged, pruned or deleted in a cloud.
+        </p>
       )}
       {findings.map(({ message }) => (
         <Note key={message} tone="bad">
@@ -49,7 +57,9 @@ export function DataSafety({ status }: { status: FleetStatus }) {
           <AcceptState message={message} />
         </Note>
       ))}
-      {waiting.length > 0 && <Note tone="busy">These safeguards begin when you finalize the upgrade: {waiting.join(", ")}.</Note>}
+      {waiting.length > 0 && (
+        <Note tone="busy">These safeguards begin when you finalize the upgrade: {waiting.join(", ")}.</Note>
+      )}
     </Card>
   );
 }
@@ -63,7 +73,9 @@ function ChooseDisk({ message, members }: { message: string; members: readonly F
   const options = conflict.disks.map(({ id, host, isCopy }) => ({
     value: id,
     text: `${id} on ${host}`,
-    hint: isCopy ? "The old or cloned disk, which lacks later writes. Stop the process on the other disk first." : "The disk that the fleet uses now.",
+    hint: isCopy
+      ? "The old or cloned disk, which lacks later writes. Stop the process on the other disk first."
+      : "The disk that the fleet uses now.",
   }));
   return (
     <FormDialog
@@ -102,25 +114,49 @@ function AcceptState({ message }: { message: string }) {
 function ApplyBrake() {
   const [reason, setReason] = useState("");
   return (
-    <FormDialog title="Apply the brake" trigger={<Button>Apply brake</Button>} submit="Apply" onSubmit={() => calls.applyBrake(reason).then(refreshFleet)}>
+    <FormDialog
+      title="Apply the brake"
+      trigger={<Button>Apply brake</Button>}
+      submit="Apply"
+      onSubmit={() => calls.applyBrake(reason).then(refreshFleet)}
+    >
       <p>Clusters keep serving. Backups grow without a limit, and machines that would be deleted keep costing money.</p>
-      <TextField name="reason" label="Reason" required maxLength={200} value={reason} onChange={(event) => setReason(event.target.value)} />
+      <TextField
+        name="reason"
+        label="Reason"
+        required
+        maxLength={200}
+        value={reason}
+        onChange={(event) => setReason(event.target.value)}
+      />
     </FormDialog>
   );
 }
 
 function ReleaseBrake() {
   return (
-    <ConfirmDialog title="Release the brake?" trigger={<Button>Release brake</Button>} confirm="Release" onConfirm={() => calls.releaseBrake().then(refreshFleet)}>
-      Every cluster, restore point and cloud resource that has become due in the meantime is deleted. This cannot be undone.
+    <ConfirmDialog
+      title="Release the brake?"
+      trigger={<Button>Release brake</Button>}
+      confirm="Release"
+      onConfirm={() => calls.releaseBrake().then(refreshFleet)}
+    >
+      Every cluster, restore point and cloud resource that has become due in the meantime is deleted. This cannot be
+      undone.
     </ConfirmDialog>
   );
 }
 
 function ConfirmClock() {
   return (
-    <ConfirmDialog title="Confirm the manager's clock?" trigger={<Button>Confirm clock</Button>} confirm="Confirm" onConfirm={() => calls.confirmClock().then(refreshFleet)}>
-      If the manager's clock agrees with this computer's, it becomes the fleet's time. Everything that has expired by then is deleted.
+    <ConfirmDialog
+      title="Confirm the manager's clock?"
+      trigger={<Button>Confirm clock</Button>}
+      confirm="Confirm"
+      onConfirm={() => calls.confirmClock().then(refreshFleet)}
+    >
+      If the manager's clock agrees with this computer's, it becomes the fleet's time. Everything that has expired by
+      then is deleted.
     </ConfirmDialog>
   );
 }

@@ -30,14 +30,45 @@ export default function EnrollmentTokens() {
   const [created, setCreated] = useState<EnrollmentToken>();
   const now = useNow();
   const shards = useShardOptions();
-  const zones = plainOptions((useQuery({ queryKey: ["fleet", "zones"], queryFn: calls.fleetStatus }).data?.members ?? []).map(({ zone }) => zone).filter(Boolean));
+  const zones = plainOptions(
+    (useQuery({ queryKey: ["fleet", "zones"], queryFn: calls.fleetStatus }).data?.members ?? [])
+      .map(({ zone }) => zone)
+      .filter(Boolean),
+  );
   const isCell = ({ role }: Draft) => role === "cell" || role === "dedicated";
   const fields: FieldSpec[] = [
     { name: "role", label: "Role", type: "choice", options: ROLES, required: true },
-    { name: "zone", label: "Zone", type: "search", options: zones, other: "A new zone", required: true, hint: "The failure domain that the machine is in." },
-    { name: "host", label: "Host", rules: { maxLength: 253 }, hint: "Optional. By default, the member states its host when it joins." },
-    { name: "shard", label: "Shard", type: "choice", options: shards, default: "default", hint: "It cannot be changed later.", when: (draft) => shards.length > 1 && isCell(draft) },
-    { name: "expires_in_seconds", label: "Expires after", type: "duration", presets: [HOUR, DAY, 7 * DAY], required: true },
+    {
+      name: "zone",
+      label: "Zone",
+      type: "search",
+      options: zones,
+      other: "A new zone",
+      required: true,
+      hint: "The failure domain that the machine is in.",
+    },
+    {
+      name: "host",
+      label: "Host",
+      rules: { maxLength: 253 },
+      hint: "Optional. By default, the member states its host when it joins.",
+    },
+    {
+      name: "shard",
+      label: "Shard",
+      type: "choice",
+      options: shards,
+      default: "default",
+      hint: "It cannot be changed later.",
+      when: (draft) => shards.length > 1 && isCell(draft),
+    },
+    {
+      name: "expires_in_seconds",
+      label: "Expires after",
+      type: "duration",
+      presets: [HOUR, DAY, 7 * DAY],
+      required: true,
+    },
   ];
   const save = async (_: object, draft: Draft) => {
     const { role, shard, ...rest } = draft;
@@ -45,12 +76,31 @@ export default function EnrollmentTokens() {
     setCreated(await calls.createEnrollmentToken({ ...rest, ...kind, ...(shard && isCell(draft) && { shard }) }));
     await refreshFleet();
   };
-  const trigger = <Button variant="primary" icon="plus">Create token</Button>;
-  const create = <EditDialog<Draft> title="Create an enrollment token" trigger={trigger} submit="Create" fields={fields} object={{ role: "cell", zone: "", expires_in_seconds: HOUR }} onSave={save} />;
+  const trigger = (
+    <Button variant="primary" icon="plus">
+      Create token
+    </Button>
+  );
+  const create = (
+    <EditDialog<Draft>
+      title="Create an enrollment token"
+      trigger={trigger}
+      submit="Create"
+      fields={fields}
+      object={{ role: "cell", zone: "", expires_in_seconds: HOUR }}
+      onSave={save}
+    />
+  );
   return (
     <>
       <Heading title="Enrollment tokens" actions={create} />
-      {created && <SecretNote title={`Run this as root on the new ${created.role}. It works once.`} label="the join command" text={joinCommand(created)} />}
+      {created && (
+        <SecretNote
+          title={`Run this as root on the new ${created.role}. It works once.`}
+          label="the join command"
+          text={joinCommand(created)}
+        />
+      )}
       <Polled label="enrollment tokens" load={calls.enrollmentTokens}>
         {(tokens) =>
           tokens.length === 0 ? (

@@ -14,8 +14,10 @@ import { freeBytes } from "./capacity";
 const REMEDIES: Record<string, string> = {
   RoadsteadFleetOwnerConflict: "Find the other copy of the managers' database, and stop its managers.",
   RoadsteadMemberDiskConflict: "Find out which disk is the copy, and choose the other under Maintenance.",
-  RoadsteadReplicasDiverged: "Export what only that replica had, and then accept the cluster's state under Maintenance.",
-  RoadsteadBackupHistoryConflict: "Rebuild the cluster from its backup, or accept the state of its replicas under Maintenance.",
+  RoadsteadReplicasDiverged:
+    "Export what only that replica had, and then accept the cluster's state under Maintenance.",
+  RoadsteadBackupHistoryConflict:
+    "Rebuild the cluster from its backup, or accept the state of its replicas under Maintenance.",
   RoadsteadClockSkew: "Repair NTP on that machine. If the clock is right, confirm it under Maintenance.",
   RoadsteadBrakeApplied: "Release the brake under Maintenance when the incident is over.",
   RoadsteadMemberOffline: "Read the member's log. If it is gone for good, remove it under Fleet members.",
@@ -63,8 +65,17 @@ function Totals({ status: { cells, clusters, members, problems } }: { status: Fl
   return (
     <div className="stats">
       <Stat label="Alerts" value={problems.length} tone={problems.length > 0 ? "bad" : "good"} />
-      <Stat label="All clusters" value={Object.values(clusters.by_state).reduce((sum, count) => sum + count, 0).toLocaleString()} />
-      <Stat label="Reachable cells" value={`${reachable} of ${cells.length}`} tone={reachable < cells.length ? "bad" : undefined} />
+      <Stat
+        label="All clusters"
+        value={Object.values(clusters.by_state)
+          .reduce((sum, count) => sum + count, 0)
+          .toLocaleString()}
+      />
+      <Stat
+        label="Reachable cells"
+        value={`${reachable} of ${cells.length}`}
+        tone={reachable < cells.length ? "bad" : undefined}
+      />
       <Stat label="Requests per second" value={requests.toFixed(1)} />
       <Stat label="Free memory" value={bytes(freeBytes(cells, members, "memory"))} />
       <Stat label="Free disk" value={bytes(freeBytes(cells, members, "disk"))} />
@@ -93,9 +104,17 @@ function Summary({ status }: { status: FleetStatus }) {
         rows={[
           ["Clusters", byState.join(", ")],
           ["Quorum", `${degraded} degraded, ${unavailable} unavailable`],
-          ["Dedicated cells", `${free_dedicated_cells} of ${dedicated_cells} free, ${waiting_clusters} clusters waiting`],
+          [
+            "Dedicated cells",
+            `${free_dedicated_cells} of ${dedicated_cells} free, ${waiting_clusters} clusters waiting`,
+          ],
           ["Data format", status.format],
-          ["Database backup", backupAge == null ? "not configured" : `${formatDuration(backupAge < 60 ? backupAge : backupAge - (backupAge % 60))} old`],
+          [
+            "Database backup",
+            backupAge == null
+              ? "not configured"
+              : `${formatDuration(backupAge < 60 ? backupAge : backupAge - (backupAge % 60))} old`,
+          ],
         ]}
       />
     </Card>

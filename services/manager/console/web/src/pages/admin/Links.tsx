@@ -65,10 +65,17 @@ function Probes({ status: { probes } }: { status: FleetStatus }) {
     <Card title="Probes" description="The managers write to a test cluster on each cell, through each gateway.">
       {failures.map(({ gateway, cell, reason }) => (
         <Note key={`${gateway} ${cell}`} tone="bad">
-          Probes of {cell ? `the cell ${cell}` : "all cells"} through {gateway ? `the gateway ${gateway}` : "all gateways"} fail: {reason}
+          Probes of {cell ? `the cell ${cell}` : "all cells"} through{" "}
+          {gateway ? `the gateway ${gateway}` : "all gateways"} fail: {reason}
         </Note>
       ))}
-      {failures.length === 0 && <Note tone={cells.length > 0 ? "good" : "idle"}>{cells.length > 0 ? `No probe of ${counted(cells.length, "cell")} keeps failing.` : "No cell is being probed."}</Note>}
+      {failures.length === 0 && (
+        <Note tone={cells.length > 0 ? "good" : "idle"}>
+          {cells.length > 0
+            ? `No probe of ${counted(cells.length, "cell")} keeps failing.`
+            : "No cell is being probed."}
+        </Note>
+      )}
     </Card>
   );
 }
@@ -83,8 +90,18 @@ function Disks({ status: { cells, reports = [] } }: { status: FleetStatus }) {
           return (
             <tr key={name}>
               <th scope="row">{name}</th>
-              <td>{stalled ? <Badge tone="bad">Stalled for {formatDuration(stalled)}</Badge> : stats ? <Badge tone="good">Writing</Badge> : <Badge tone="idle">Unknown</Badge>}</td>
-              <td>{stats && `${bytes(stats.resources.disk_free_bytes)} of ${bytes(stats.resources.disk_total_bytes)}`}</td>
+              <td>
+                {stalled ? (
+                  <Badge tone="bad">Stalled for {formatDuration(stalled)}</Badge>
+                ) : stats ? (
+                  <Badge tone="good">Writing</Badge>
+                ) : (
+                  <Badge tone="idle">Unknown</Badge>
+                )}
+              </td>
+              <td>
+                {stats && `${bytes(stats.resources.disk_free_bytes)} of ${bytes(stats.resources.disk_total_bytes)}`}
+              </td>
               <td>{stats && `${(stats.average_fsync_seconds * 1000).toFixed(1)} ms`}</td>
               <td>{report?.replicas_not_serving ?? 0}</td>
             </tr>

@@ -1,7 +1,15 @@
 /** The operator's occasional tasks: the brake, rebalancing, upgrades, rotation of the fleet CA and the fleet key, and recovery. */
 
 import * as calls from "../../api/calls";
-import type { FleetCa, FleetKeyStatus, FleetMember, FleetStatus, RebalanceStatus, RecoveryStatus, RotationPhase } from "../../api/types";
+import type {
+  FleetCa,
+  FleetKeyStatus,
+  FleetMember,
+  FleetStatus,
+  RebalanceStatus,
+  RecoveryStatus,
+  RotationPhase,
+} from "../../api/types";
 import { Badge, Button, Card, Definitions, download, Form, Note, Progress, Table } from "../../ui/basics";
 import { ConfirmDialog, showToast } from "../../ui/overlays";
 import { useSubmit } from "../../ui/submit";
@@ -45,7 +53,12 @@ function Rebalancing({ status }: { status: RebalanceStatus }) {
       <Definitions
         inline
         rows={[
-          ["State", <Badge key="state" tone={status.paused ? "idle" : "good"}>{status.paused ? "paused" : "running"}</Badge>],
+          [
+            "State",
+            <Badge key="state" tone={status.paused ? "idle" : "good"}>
+              {status.paused ? "paused" : "running"}
+            </Badge>,
+          ],
           ["Clusters", `${status.changing ?? 0} changing, ${status.waiting ?? 0} waiting`],
           ["Activity", status.message || "none"],
         ]}
@@ -89,11 +102,14 @@ function Upgrade({ status }: { status: FleetStatus }) {
       onConfirm={async () => {
         const { format } = await calls.finalizeUpgrade();
         await refreshFleet();
-        showToast(format === status.format ? "Nothing was changed" : "Upgrade finalized", `The fleet writes data format ${format}.`);
+        showToast(
+          format === status.format ? "Nothing was changed" : "Upgrade finalized",
+          `The fleet writes data format ${format}.`,
+        );
       }}
     >
-      The fleet will write the newest data format that its members support. You can then no longer roll back to a version
-      without that format. This cannot be undone.
+      The fleet will write the newest data format that its members support. You can then no longer roll back to a
+      version without that format. This cannot be undone.
     </ConfirmDialog>
   );
   return (
@@ -109,7 +125,16 @@ function Upgrade({ status }: { status: FleetStatus }) {
           </span>
           <Progress value={(100 * upgraded) / Math.max(1, status.members.length)} label="Upgraded members" />
         </div>
-        {behind.length > 0 && <p>Remaining: {behind.slice(0, MAX_NAMED_MEMBERS).map(({ role, name }) => `${role} ${name}`).join(", ")}{behind.length > MAX_NAMED_MEMBERS && ", …"}</p>}
+        {behind.length > 0 && (
+          <p>
+            Remaining:{" "}
+            {behind
+              .slice(0, MAX_NAMED_MEMBERS)
+              .map(({ role, name }) => `${role} ${name}`)
+              .join(", ")}
+            {behind.length > MAX_NAMED_MEMBERS && ", …"}
+          </p>
+        )}
       </Note>
       <Table label="Versions" head={["Version", "Members", "Supported data formats"]}>
         {[...byVersion.values()].map(({ build, count }) => (
@@ -183,7 +208,8 @@ function FleetKey({ status }: { status: FleetKeyStatus }) {
       )}
       {hasNew && (
         <Note tone="busy">
-          Copy the key file to every manager and to a place outside the fleet. Then run <code>roadstead fleet key rotate</code>.
+          Copy the key file to every manager and to a place outside the fleet. Then run{" "}
+          <code>roadstead fleet key rotate</code>.
         </Note>
       )}
       <Table label="Fleet keys" head={["Key", "State", "Managers", "Missing on"]}>
@@ -216,7 +242,10 @@ function Recovery({ status }: { status: RecoveryStatus }) {
     <Card title="Recovery">
       <Definitions
         rows={[
-          ["Database backup", backups_enabled ? (last_backup_at ? formatTime(last_backup_at) : "none yet") : "not configured"],
+          [
+            "Database backup",
+            backups_enabled ? (last_backup_at ? formatTime(last_backup_at) : "none yet") : "not configured",
+          ],
           ["Journal", backups_enabled ? journal : "not configured"],
           ["Clusters to restore", status.remaining],
         ]}
@@ -228,7 +257,10 @@ function Recovery({ status }: { status: RecoveryStatus }) {
               <th scope="row">{name}</th>
               <td>{organization}</td>
               <td className="message">
-                <Badge tone={error ? "bad" : "busy"}>{error ? "retrying" : placed ? "restoring" : "waiting for cells"}</Badge> {error}
+                <Badge tone={error ? "bad" : "busy"}>
+                  {error ? "retrying" : placed ? "restoring" : "waiting for cells"}
+                </Badge>{" "}
+                {error}
               </td>
             </tr>
           ))}

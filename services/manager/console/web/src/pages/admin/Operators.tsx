@@ -37,7 +37,15 @@ export default function Operators({ path }: { path: string }) {
           ["Email", (operator) => operator.name],
           ["State", (operator) => (operator.invited ? "invited" : "active")],
         ]}
-        fields={[{ name: "name", label: "Email", rules: { type: "email" }, required: true, hint: "Without a mail server, you get a code for the page /accept." }]}
+        fields={[
+          {
+            name: "name",
+            label: "Email",
+            rules: { type: "email" },
+            required: true,
+            hint: "Without a mail server, you get a code for the page /accept.",
+          },
+        ]}
         deletion="The person loses the operator role. Their sessions, API tokens and kubeconfigs stop working."
       />
       <ResourceTable<ApiToken>
@@ -65,17 +73,28 @@ export default function Operators({ path }: { path: string }) {
 function Recovery({ path }: { path: string }) {
   const [receipt, setReceipt] = useState<EmailLinkReceipt>();
   const form = useSubmit(async (data) => {
-    setReceipt(await request<EmailLinkReceipt>(path, { method: "POST", body: { email: String(data.get("email")).trim() } }));
+    setReceipt(
+      await request<EmailLinkReceipt>(path, { method: "POST", body: { email: String(data.get("email")).trim() } }),
+    );
   });
   return (
     <Card title="Recover an account">
       {receipt && (
         <Note tone="good">
           {receipt.secret ? `Send this link to ${receipt.email}.` : `A link was sent to ${receipt.email}.`}
-          {receipt.secret && <CopyBlock secret label="the link" text={`${location.origin}/reset-password#${receipt.secret}`} />}
+          {receipt.secret && (
+            <CopyBlock secret label="the link" text={`${location.origin}/reset-password#${receipt.secret}`} />
+          )}
         </Note>
       )}
-      <Form form={form} buttons={<Button type="submit" busy={form.busy}>Create link</Button>}>
+      <Form
+        form={form}
+        buttons={
+          <Button type="submit" busy={form.busy}>
+            Create link
+          </Button>
+        }
+      >
         <TextField
           label="Account"
           name="email"

@@ -21,7 +21,12 @@ const pageLink = (org: string, tab: string, text: string) => (
 
 const columns: readonly Column<Organization>[] = [
   { title: "Name", width: 12, value: ({ name }) => name, cell: ({ name }) => pageLink(name, "clusters", name) },
-  { title: "Created", width: 13, value: ({ created_at }) => Date.parse(created_at), cell: ({ created_at }) => formatTime(created_at) },
+  {
+    title: "Created",
+    width: 13,
+    value: ({ created_at }) => Date.parse(created_at),
+    cell: ({ created_at }) => formatTime(created_at),
+  },
   { title: "", cell: ({ name }) => pageLink(name, "plan", "Plan and suspension") },
 ];
 
@@ -33,12 +38,39 @@ export default function Organizations() {
     showToast("Organization created", "Now invite its first admin.");
     await navigate({ to: "/o/$org/$tab", params: { org: name, tab: "members" } });
   };
-  const trigger = <Button variant="primary" icon="plus">Create organization</Button>;
+  const trigger = (
+    <Button variant="primary" icon="plus">
+      Create organization
+    </Button>
+  );
   return (
     <>
-      <Heading title="Organizations" actions={<EditDialog title="Create an organization" trigger={trigger} submit="Create" fields={[nameField]} object={{ name: "" }} onSave={create} />} />
+      <Heading
+        title="Organizations"
+        actions={
+          <EditDialog
+            title="Create an organization"
+            trigger={trigger}
+            submit="Create"
+            fields={[nameField]}
+            object={{ name: "" }}
+            onSave={create}
+          />
+        }
+      />
       <Loaded query={useQuery(organizationsQuery)} label="organizations">
-        {(rows) => <DataTable label="Organizations" rows={rows} columns={columns} id={({ id }) => id} filterParam="q" empty={<Empty title="No organizations yet">Each tenant has one, with its own people, clusters and bill.</Empty>} />}
+        {(rows) => (
+          <DataTable
+            label="Organizations"
+            rows={rows}
+            columns={columns}
+            id={({ id }) => id}
+            filterParam="q"
+            empty={
+              <Empty title="No organizations yet">Each tenant has one, with its own people, clusters and bill.</Empty>
+            }
+          />
+        )}
       </Loaded>
     </>
   );

@@ -12,13 +12,26 @@ type DecisionProps = { path: string; signUp: PendingSignUp; verb: "Approve" | "R
 
 function Decision({ path, signUp, verb, children }: DecisionProps) {
   const decide = async () => {
-    const { email, notified } = await request<SignUpDecision>(`${path}/${signUp.organization}/${verb.toLowerCase()}`, { method: "POST" });
-    showToast(notified ? `The decision was sent to ${email}` : `The decision is saved, but could not be sent to ${email}`);
+    const { email, notified } = await request<SignUpDecision>(`${path}/${signUp.organization}/${verb.toLowerCase()}`, {
+      method: "POST",
+    });
+    showToast(
+      notified ? `The decision was sent to ${email}` : `The decision is saved, but could not be sent to ${email}`,
+    );
     await refreshResources();
   };
   const title = `${verb} the sign-up ${signUp.organization}`;
   return (
-    <ConfirmDialog title={`${title}?`} trigger={<Button variant="quiet" aria-label={title}>{verb}</Button>} confirm={verb} onConfirm={decide}>
+    <ConfirmDialog
+      title={`${title}?`}
+      trigger={
+        <Button variant="quiet" aria-label={title}>
+          {verb}
+        </Button>
+      }
+      confirm={verb}
+      onConfirm={decide}
+    >
       {children}
     </ConfirmDialog>
   );
@@ -27,7 +40,11 @@ function Decision({ path, signUp, verb, children }: DecisionProps) {
 export default function PendingSignUps({ path: fleet }: { path: string }) {
   const path = `${fleet}/sign-ups`;
   const policy = useQuery({ queryKey: ["sign-up"], queryFn: () => request<SignUpPolicy>("/sign-ups") }).data;
-  const empty = !policy?.enabled ? "People cannot sign up by themselves. The managers' configuration turns that on." : policy.requires_approval ? "New ones wait here for your decision." : "Sign-ups need no approval in this fleet.";
+  const empty = !policy?.enabled
+    ? "People cannot sign up by themselves. The managers' configuration turns that on."
+    : policy.requires_approval
+      ? "New ones wait here for your decision."
+      : "Sign-ups need no approval in this fleet.";
   return (
     <ResourceTable<PendingSignUp>
       isPage
@@ -49,7 +66,8 @@ export default function PendingSignUps({ path: fleet }: { path: string }) {
             The organization is created with the plan sign-up, and {signUp.email} becomes its admin.
           </Decision>
           <Decision path={path} signUp={signUp} verb="Reject">
-            Nothing is created, and {signUp.email} is told. The sign-up counts against that mailbox until it is 30 days old.
+            Nothing is created, and {signUp.email} is told. The sign-up counts against that mailbox until it is 30 days
+            old.
           </Decision>
         </>
       )}

@@ -8,20 +8,42 @@ import { LIMITS, priceFields } from "../organization/planFields";
 import { ResourceCard, ResourceTable, useResource } from "../Resource";
 import { useShardOptions } from "./Shards";
 
-const limitFields = LIMITS.map(([name, label, unit]): FieldSpec => ({ name: `limits.${name}`, label, type: "number", empty: "No limit", ...(unit && { unit }) }));
+const limitFields = LIMITS.map(
+  ([name, label, unit]): FieldSpec => ({
+    name: `limits.${name}`,
+    label,
+    type: "number",
+    empty: "No limit",
+    ...(unit && { unit }),
+  }),
+);
 
 function describeLimits(plan: BillingPlan) {
-  const limits = limitFields.flatMap((field) => describeValue(field, valueAt(plan, field.name)).map((text) => `${field.label}: ${text}`));
+  const limits = limitFields.flatMap((field) =>
+    describeValue(field, valueAt(plan, field.name)).map((text) => `${field.label}: ${text}`),
+  );
   return limits.length === 0 ? "None" : limits.map((limit) => <div key={limit}>{limit}</div>);
 }
 
-const currencyField: FieldSpec = { name: "currency", label: "Currency", hint: "Changes apply to the whole current month and to later months." };
+const currencyField: FieldSpec = {
+  name: "currency",
+  label: "Currency",
+  hint: "Changes apply to the whole current month and to later months.",
+};
 
 export default function Plans({ path }: { path: string }) {
   const shards = useShardOptions();
   const types = useMachineTypes();
   const currency = useResource<PriceList>(`${path}/prices`).data?.currency ?? "";
-  const shardField: FieldSpec = { name: "shard", label: "Shard", type: "choice", options: shards, empty: "Stay in the present one", hint: "An organization moves there when it gets this plan.", when: () => shards.length > 1 };
+  const shardField: FieldSpec = {
+    name: "shard",
+    label: "Shard",
+    type: "choice",
+    options: shards,
+    empty: "Stay in the present one",
+    hint: "An organization moves there when it gets this plan.",
+    when: () => shards.length > 1,
+  };
   return (
     <div className="settings">
       <ResourceTable<BillingPlan>
@@ -38,7 +60,12 @@ export default function Plans({ path }: { path: string }) {
         editable
         deletion="Only a plan that no organization has can be deleted. The plan sign-up then returns to its built-in limits."
       />
-      <ResourceCard title="Prices" path={`${path}/prices`} fields={[currencyField, ...priceFields(currency, types)]} editable />
+      <ResourceCard
+        title="Prices"
+        path={`${path}/prices`}
+        fields={[currencyField, ...priceFields(currency, types)]}
+        editable
+      />
     </div>
   );
 }

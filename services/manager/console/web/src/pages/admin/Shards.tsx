@@ -27,7 +27,14 @@ export default function Shards() {
       trigger={<Button variant="primary">Move organization</Button>}
       submit="Move"
       fields={[
-        { name: "organization", label: "Organization", type: "search", options: organizations, required: true, hint: "Its clusters keep serving while they move." },
+        {
+          name: "organization",
+          label: "Organization",
+          type: "search",
+          options: organizations,
+          required: true,
+          hint: "Its clusters keep serving while they move.",
+        },
         { name: "shard", label: "Shard", type: "choice", options: shards, required: true },
       ]}
       object={{ organization: "", shard: "default" }}
@@ -41,7 +48,10 @@ export default function Shards() {
   return (
     <>
       <Heading title="Shards" actions={shards.length > 1 && move} />
-      <p className="intro">A shard has its own cells and backups, so a tenant who breaks out of a cell reaches only that shard. To add one, name it in the managers' configuration, and enroll cells in it.</p>
+      <p className="intro">
+        A shard has its own cells and backups, so a tenant who breaks out of a cell reaches only that shard. To add one,
+        name it in the managers' configuration, and enroll cells in it.
+      </p>
       {moved && <MoveProgress organization={moved} />}
       <Polled label="shards" load={calls.shards}>
         {(current) => (
@@ -69,7 +79,9 @@ function MoveProgress({ organization }: { organization: string }) {
         const stuck = clusters.find((cluster) => cluster.problem);
         return (
           <Note tone={stuck ? "bad" : "good"}>
-            {remaining === 0 ? `${organization} is in the shard ${shard}.` : `${organization} is moving to ${shard}. Clusters left: ${remaining}.`}
+            {remaining === 0
+              ? `${organization} is in the shard ${shard}.`
+              : `${organization} is moving to ${shard}. Clusters left: ${remaining}.`}
             {stuck && ` ${stuck.name}: ${stuck.problem}`}
           </Note>
         );

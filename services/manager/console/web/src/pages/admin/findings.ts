@@ -4,7 +4,9 @@ export type Disk = { id: string; host: string; isCopy: boolean };
 
 /** Returns the member and the disks for `roadstead fleet choose-disk`. The disk in use comes first, if it is known. */
 export function diskConflict(message: string): { role: string; name: string; disks: Disk[] } | undefined {
-  const match = /^(\w+) ([\w-]+): disk (\w+) on (.*) is an old or cloned copy of (?:disk (\w+) on (.*), and )?/.exec(message);
+  const match = /^(\w+) ([\w-]+): disk (\w+) on (.*) is an old or cloned copy of (?:disk (\w+) on (.*), and )?/.exec(
+    message,
+  );
   if (!match) return undefined;
 
   const [, role = "", name = "", copy = "", copyHost = "", original, originalHost = ""] = match;

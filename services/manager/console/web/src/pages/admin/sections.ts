@@ -4,7 +4,11 @@ import { lazy } from "react";
 import type { Section } from "../navigation";
 
 export const adminSections: readonly Section<unknown>[] = [
-  { title: "Overview", icon: "home", pages: [{ path: "", title: "Fleet overview", keywords: "alerts health", Page: lazy(() => import("./Health")) }] },
+  {
+    title: "Overview",
+    icon: "home",
+    pages: [{ path: "", title: "Fleet overview", keywords: "alerts health", Page: lazy(() => import("./Health")) }],
+  },
   {
     title: "Cells",
     icon: "server",
@@ -22,7 +26,11 @@ export const adminSections: readonly Section<unknown>[] = [
       { path: "enrollment", title: "Enrollment tokens", Page: lazy(() => import("./EnrollmentTokens")) },
     ],
   },
-  { title: "Shards", icon: "shield", pages: [{ path: "shards", title: "Shards", Page: lazy(() => import("./Shards")) }] },
+  {
+    title: "Shards",
+    icon: "shield",
+    pages: [{ path: "shards", title: "Shards", Page: lazy(() => import("./Shards")) }],
+  },
   {
     title: "Organizations",
     icon: "people",
@@ -31,8 +39,16 @@ export const adminSections: readonly Section<unknown>[] = [
       { path: "sign-ups", title: "Sign-ups", keywords: "approve", Page: lazy(() => import("./PendingSignUps")) },
     ],
   },
-  { title: "Plans and prices", icon: "card", pages: [{ path: "plans", title: "Plans and prices", Page: lazy(() => import("./Plans")) }] },
-  { title: "Cloud", icon: "cloud", pages: [{ path: "cloud", title: "Cloud", keywords: "providers orphans", Page: lazy(() => import("./Cloud")) }] },
+  {
+    title: "Plans and prices",
+    icon: "card",
+    pages: [{ path: "plans", title: "Plans and prices", Page: lazy(() => import("./Plans")) }],
+  },
+  {
+    title: "Cloud",
+    icon: "cloud",
+    pages: [{ path: "cloud", title: "Cloud", keywords: "providers orphans", Page: lazy(() => import("./Cloud")) }],
+  },
   {
     title: "Software",
     icon: "box",
@@ -41,7 +57,33 @@ export const adminSections: readonly Section<unknown>[] = [
       { path: "addons", title: "Add-on catalog", Page: lazy(() => import("./AddonCatalog")) },
     ],
   },
-  { title: "Maintenance", icon: "sliders", pages: [{ path: "maintenance", title: "Maintenance", keywords: "upgrade rebalancing key recovery", Page: lazy(() => import("./Maintenance")) }] },
-  { title: "Operators", icon: "user", pages: [{ path: "operators", title: "Operators", keywords: "tokens recover account", Page: lazy(() => import("./Operators")) }] },
-  { title: "Audit", icon: "pulse", pages: [{ path: "audit", title: "Audit log", Page: lazy(() => import("../activity/ManagementAudit")) }] },
+  {
+    title: "Maintenance",
+    icon: "sliders",
+    pages: [
+      {
+        path: "maintenance",
+        title: "Maintenance",
+        keywords: "upgrade rebalancing key recovery",
+        Page: lazy(() => import("./Maintenance")),
+      },
+    ],
+  },
+  {
+    title: "Operators",
+    icon: "user",
+    pages: [
+      {
+        path: "operators",
+        title: "Operators",
+        keywords: "tokens recover account",
+        Page: lazy(() => import("./Operators")),
+      },
+    ],
+  },
+  {
+    title: "Audit",
+    icon: "pulse",
+    pages: [{ path: "audit", title: "Audit log", Page: lazy(() => import("../activity/ManagementAudit")) }],
+  },
 ];

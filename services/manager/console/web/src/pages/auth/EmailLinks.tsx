@@ -22,7 +22,14 @@ export function SignUp() {
       {code ? (
         <UseLink path="/sign-ups/confirm" code={code} submit="Create organization" names={["organization", "name"]}>
           <p>If your address already has an account, enter its password.</p>
-          <TextField label="Organization" name="organization" required maxLength={40} autoFocus hint="Lowercase letters, digits and hyphens." />
+          <TextField
+            label="Organization"
+            name="organization"
+            required
+            maxLength={40}
+            autoFocus
+            hint="Lowercase letters, digits and hyphens."
+          />
           <TextField label="Your name" name="name" autoComplete="name" required maxLength={100} />
         </UseLink>
       ) : (
@@ -39,12 +46,15 @@ export function ResetPassword() {
       {code ? (
         <UseLink path="/password-resets/confirm" code={code} submit="Set password" names={[]}>
           <p>
-            This ends all your sessions. If your address was never verified, or an operator sent this link, it also ends your
-            second factor, API tokens and kubeconfigs.
+            This ends all your sessions. If your address was never verified, or an operator sent this link, it also ends
+            your second factor, API tokens and kubeconfigs.
           </p>
         </UseLink>
       ) : (
-        <RequestLink path="/password-resets" sent="If the address has an account, we have sent it a link. It works for one hour." />
+        <RequestLink
+          path="/password-resets"
+          sent="If the address has an account, we have sent it a link. It works for one hour."
+        />
       )}
     </AuthLayout>
   );
@@ -61,7 +71,14 @@ function RequestLink({ path, sent }: { path: string; sent: string }) {
       {isSent ? (
         <Note tone="good">{sent}</Note>
       ) : (
-        <Form form={form} buttons={<Button variant="primary" type="submit" busy={form.busy}>Send link</Button>}>
+        <Form
+          form={form}
+          buttons={
+            <Button variant="primary" type="submit" busy={form.busy}>
+              Send link
+            </Button>
+          }
+        >
           <TextField label="Email" name="email" type="email" autoComplete="username" required autoFocus />
         </Form>
       )}
@@ -80,9 +97,13 @@ function UseLink({ path, code, submit, names, children }: UseLinkProps) {
   const [pending, setPending] = useState<PendingSignUp>();
   const form = useSubmit(async (data) => {
     const password = String(data.get("password"));
-    if (password !== data.get("again")) throw new ApiError(0, "Passwords do not match", "Type the same password twice.");
+    if (password !== data.get("again"))
+      throw new ApiError(0, "Passwords do not match", "Type the same password twice.");
     const fields = Object.fromEntries(names.map((name) => [name, String(data.get(name)).trim()]));
-    const response = await request<Session | PendingSignUp>(path, { method: "POST", body: { ...fields, ...secondFactor(data), code, password } });
+    const response = await request<Session | PendingSignUp>(path, {
+      method: "POST",
+      body: { ...fields, ...secondFactor(data), code, password },
+    });
     if ("network" in response) return setPending(response);
     rememberSignedIn(true);
     await clearUserData();
@@ -96,7 +117,14 @@ function UseLink({ path, code, submit, names, children }: UseLinkProps) {
     );
   }
   return (
-    <Form form={form} buttons={<Button variant="primary" type="submit" busy={form.busy}>{submit}</Button>}>
+    <Form
+      form={form}
+      buttons={
+        <Button variant="primary" type="submit" busy={form.busy}>
+          {submit}
+        </Button>
+      }
+    >
       {children}
       <TextField
         label="Password"

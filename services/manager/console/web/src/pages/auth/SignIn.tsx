@@ -22,11 +22,7 @@ export function SignIn() {
       await calls.signIn(String(data.get("email")).trim(), String(data.get("password")), secondFactor(data));
     } catch (thrown) {
       if (thrown instanceof ApiError && thrown.status === 401 && !needsSecondFactor(thrown)) {
-        throw new ApiError(
-          401,
-          "Sign-in failed",
-          "Incorrect email address or password.",
-        );
+        throw new ApiError(401, "Sign-in failed", "Incorrect email address or password.");
       }
       throw thrown;
     }

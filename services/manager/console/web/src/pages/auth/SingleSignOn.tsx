@@ -29,11 +29,13 @@ function Confirmation({ organization }: { organization: string }) {
   const session = useQuery(sessionQuery);
   const flow = useQuery({
     queryKey: ["single-sign-on", location.search],
-    queryFn: () => request<{ url: string }>(`/sso/${encodeURIComponent(organization)}/start${location.search}`, { method: "POST" }),
+    queryFn: () =>
+      request<{ url: string }>(`/sso/${encodeURIComponent(organization)}/start${location.search}`, { method: "POST" }),
     staleTime: Number.POSITIVE_INFINITY,
     gcTime: 0,
   });
-  if (flow.error) return <ProblemNote error={asApiError(flow.error)} action={<a href="/sso">Enter another organization</a>} />;
+  if (flow.error)
+    return <ProblemNote error={asApiError(flow.error)} action={<a href="/sso">Enter another organization</a>} />;
   if (!flow.data) return <Loading label="the identity provider" />;
 
   const { url } = flow.data;
@@ -43,10 +45,12 @@ function Confirmation({ organization }: { organization: string }) {
   return (
     <>
       <p>
-        The organization <strong>{organization}</strong> signs its people in at <strong style={{ overflowWrap: "anywhere" }}>{host}</strong>.
-        That site is not part of Roadstead.
+        The organization <strong>{organization}</strong> signs its people in at{" "}
+        <strong style={{ overflowWrap: "anywhere" }}>{host}</strong>. That site is not part of Roadstead.
       </p>
-      <Note>Continue only if you belong to {organization} and know the site. Never enter your Roadstead password there.</Note>
+      <Note>
+        Continue only if you belong to {organization} and know the site. Never enter your Roadstead password there.
+      </Note>
       {isForCli && <Note>This signs in the command line on this machine.</Note>}
       {!isForCli && signedIn && <Note>This replaces your session as {signedIn}.</Note>}
       <div className="form-buttons">

@@ -58,7 +58,10 @@ function WithCli({ clients }: { clients: ClientDownloads }) {
     <CliSteps clients={clients}>
       <li>
         <p>Add the cluster to your kubeconfig. kubectl then gets short-lived tokens, and stores no secret.</p>
-        <CopyBlock label="the connect command" text={`roadstead cluster connect ${cluster.name} --org ${org}\nkubectl get pods`} />
+        <CopyBlock
+          label="the connect command"
+          text={`roadstead cluster connect ${cluster.name} --org ${org}\nkubectl get pods`}
+        />
       </li>
     </CliSteps>
   );
@@ -91,7 +94,11 @@ function WithFile() {
         <Form form={form} buttons={buttons}>
           <p>The file has your personal client certificate. Protect it like a password.</p>
         </Form>
-        {created && <p className="hint">It is valid until {formatTime(created.expires_at)}, unless you leave the organization or get a lower role.</p>}
+        {created && (
+          <p className="hint">
+            It is valid until {formatTime(created.expires_at)}, unless you leave the organization or get a lower role.
+          </p>
+        )}
       </li>
       <li>
         <p>Run this in the download directory.</p>

@@ -38,7 +38,8 @@ function NamedCluster({ org, name }: { org: string; name: string }) {
   useEffect(() => {
     if (!cluster) return;
     last.current = { id: cluster.id, name };
-    if (cluster.name !== name && cluster.id !== name) void navigate({ to: ".", params: { cluster: cluster.name }, search: true, replace: true } as never);
+    if (cluster.name !== name && cluster.id !== name)
+      void navigate({ to: ".", params: { cluster: cluster.name }, search: true, replace: true } as never);
   });
   if (cluster) return <OpenCluster key={cluster.id} org={org} cluster={cluster} />;
   return <MissingCluster org={org} name={name} id={lastId} />;
@@ -47,15 +48,29 @@ function NamedCluster({ org, name }: { org: string; name: string }) {
 /** `id` is set if the cluster has gone while the page was open. */
 function MissingCluster({ org, name, id }: { org: string; name: string; id: string | undefined }) {
   const { can } = useRights();
-  const deleted = useQuery({ queryKey: ["deleted-clusters", org], queryFn: () => calls.deletedClusters(org), enabled: can("list_deleted_clusters"), staleTime: 0, gcTime: 0 });
+  const deleted = useQuery({
+    queryKey: ["deleted-clusters", org],
+    queryFn: () => calls.deletedClusters(org),
+    enabled: can("list_deleted_clusters"),
+    staleTime: 0,
+    gcTime: 0,
+  });
   if (deleted.isLoading) return <Loading label={name} />;
 
-  const retention = deleted.data?.find((one) => one.state === "deleted" && (id ? one.id === id : one.name === name))?.retention;
-  const unknown = id ? "It has been deleted for good, or you no longer have access to it." : `It may have been deleted or renamed, or nobody has shared it with you in ${org}.`;
+  const retention = deleted.data?.find(
+    (one) => one.state === "deleted" && (id ? one.id === id : one.name === name),
+  )?.retention;
+  const unknown = id
+    ? "It has been deleted for good, or you no longer have access to it."
+    : `It may have been deleted or renamed, or nobody has shared it with you in ${org}.`;
   return (
     <main id="content" className="narrow">
-      <Empty title={retention ? `Cluster ${name} was deleted` : id ? `Cluster ${name} is gone` : `Cluster ${name} not found`}>
-        <p>{retention ? `Its objects and secrets can be recovered until ${formatTime(retention.purge_at)}.` : unknown}</p>
+      <Empty
+        title={retention ? `Cluster ${name} was deleted` : id ? `Cluster ${name} is gone` : `Cluster ${name} not found`}
+      >
+        <p>
+          {retention ? `Its objects and secrets can be recovered until ${formatTime(retention.purge_at)}.` : unknown}
+        </p>
         <div className="buttons">
           {retention && (
             <Link to="/o/$org/$tab" params={{ org, tab: "deleted" }} className="button">
@@ -76,14 +91,23 @@ function OpenCluster({ org, cluster }: { org: string; cluster: Cluster }) {
   const outer = useRights();
   const isReady = cluster.state === "ready";
   const permissions = useQuery({ ...permissionsQuery(path), enabled: cluster.state !== "deleting" });
-  const rights = useMemo(() => (permissions.data ? rightsOf(org, permissions.data, outer) : outer), [org, permissions.data, outer]);
+  const rights = useMemo(
+    () => (permissions.data ? rightsOf(org, permissions.data, outer) : outer),
+    [org, permissions.data, outer],
+  );
   const isAdmin = rights.can("update_cluster");
-  const namespaces = useQuery({ ...ownNamespacesQuery(org, cluster.id), enabled: isReady && permissions.isSuccess && !isAdmin });
+  const namespaces = useQuery({
+    ...ownNamespacesQuery(org, cluster.id),
+    enabled: isReady && permissions.isSuccess && !isAdmin,
+  });
   const ownNamespaces = isAdmin ? undefined : namespaces.data;
 
   // Requests fail while the cluster is hibernated or being deleted, so the watches rest.
   const [revision] = useSearchParam("at");
-  const kube = useMemo(() => new KubeCluster(calls.proxyUrl(org, cluster.id), revision || undefined), [org, cluster.id, revision]);
+  const kube = useMemo(
+    () => new KubeCluster(calls.proxyUrl(org, cluster.id), revision || undefined),
+    [org, cluster.id, revision],
+  );
   const isServing = isReady && !cluster.hibernation;
   useEffect(() => {
     if (isServing) kube.resume();
@@ -98,21 +122,38 @@ function OpenCluster({ org, cluster }: { org: string; cluster: Cluster }) {
   const rules = useRules(kube.at(), selectedNamespace(namespace, ownNamespaces ?? []), needsRules);
   const hasAllRights = isAdmin && rights.can("proxy");
   const mayReadHistory = hasAllRights || rules.allowsUrl("/history/changes");
-  const context = useMemo(() => ({ org, cluster, ownNamespaces: ownNamespaces ?? [], mayReadHistory }), [org, cluster, ownNamespaces, mayReadHistory]);
+  const context = useMemo(
+    () => ({ org, cluster, ownNamespaces: ownNamespaces ?? [], mayReadHistory }),
+    [org, cluster, ownNamespaces, mayReadHistory],
+  );
   if (isLoading) return <Loading label="your access" />;
 
   let instead: ReactNode;
   if (!permissions.data && permissions.error) {
-    instead = <ProblemNote error={asApiError(permissions.error)} action={<Button onClick={() => void permissions.refetch()}>Try again</Button>} />;
+    instead = (
+      <ProblemNote
+        error={asApiError(permissions.error)}
+        action={<Button onClick={() => void permissions.refetch()}>Try again</Button>}
+      />
+    );
   } else if (!isReady) {
-    instead = <Empty title={`The cluster is being ${cluster.state === "creating" ? "created" : "deleted"}`}>The page updates by itself.</Empty>;
+    instead = (
+      <Empty title={`The cluster is being ${cluster.state === "creating" ? "created" : "deleted"}`}>
+        The page updates by itself.
+      </Empty>
+    );
   } else if (usesKubernetes && cluster.hibernation) {
     instead = <Empty title="This page needs the cluster to be awake" />;
   } else if (rules.isLoading) {
     instead = <Loading label="your access" />;
   }
 
-  const access = { can: rights.can, wholeCluster: !ownNamespaces?.length, kube: hasAllRights ? () => true : rules.allows, history: mayReadHistory };
+  const access = {
+    can: rights.can,
+    wholeCluster: !ownNamespaces?.length,
+    kube: hasAllRights ? () => true : rules.allows,
+    history: mayReadHistory,
+  };
   const mayListNodes = usesKubernetes && isServing && access.wholeCluster && access.kube("list", "", "nodes");
   const search = { at: revision || undefined, namespace: namespace || undefined };
   return (
@@ -124,7 +165,17 @@ function OpenCluster({ org, cluster }: { org: string; cluster: Cluster }) {
           </ClusterSlot.Fill>
           <ConnectSlot.Fill>{isReady && rights.can("create_kubeconfig") && <Connect />}</ConnectSlot.Fill>
           {/* The key resets the state of the page for another revision. */}
-          <Frame key={kube.base} name={cluster.name} root={`/o/${org}/clusters/${cluster.name}`} path={path} sections={clusterSections} access={access} search={search} notes={<ClusterNotes mayListNodes={mayListNodes} />} instead={instead}>
+          <Frame
+            key={kube.base}
+            name={cluster.name}
+            root={`/o/${org}/clusters/${cluster.name}`}
+            path={path}
+            sections={clusterSections}
+            access={access}
+            search={search}
+            notes={<ClusterNotes mayListNodes={mayListNodes} />}
+            instead={instead}
+          >
             <Outlet />
           </Frame>
         </KubeContext>
@@ -138,7 +189,13 @@ function ClusterSwitcher({ org, cluster }: { org: string; cluster: Cluster }) {
   const names = byName(live.shown.clusters).map((one) => one.name);
   return (
     <>
-      <Switcher noun="Cluster" current={cluster.name} names={names} urlOf={(name) => `/o/${org}/clusters/${name}`} all={{ text: "All clusters", url: `/o/${org}/clusters` }} />
+      <Switcher
+        noun="Cluster"
+        current={cluster.name}
+        names={names}
+        urlOf={(name) => `/o/${org}/clusters/${name}`}
+        all={{ text: "All clusters", url: `/o/${org}/clusters` }}
+      />
       <ClusterState cluster={cluster} operation={operationsOf(live, cluster)[0]} />
     </>
   );

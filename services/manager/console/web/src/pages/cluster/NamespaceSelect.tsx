@@ -39,8 +39,20 @@ export function NamespaceSelect() {
   const isLimited = useCluster().ownNamespaces.length > 0;
   const { names, isComplete } = useNamespaceNames();
   const offersAll = useCan(undefined)("list", "", "pods") || !isLimited || !chosen;
-  const options = [...(offersAll ? [{ value: ALL_NAMESPACES, text: "All namespaces" }] : []), ...plainOptions([...names, ...(chosen ? [chosen] : [])])];
+  const options = [
+    ...(offersAll ? [{ value: ALL_NAMESPACES, text: "All namespaces" }] : []),
+    ...plainOptions([...names, ...(chosen ? [chosen] : [])]),
+  ];
   // Role bindings can give access to namespaces that the user may not list.
   const other = isComplete ? undefined : "Open this namespace";
-  return <SearchField compact label="Namespace" options={options} other={other} value={chosen ?? ALL_NAMESPACES} onChange={(value) => choose(value === ALL_NAMESPACES && !isLimited ? "" : value)} />;
+  return (
+    <SearchField
+      compact
+      label="Namespace"
+      options={options}
+      other={other}
+      value={chosen ?? ALL_NAMESPACES}
+      onChange={(value) => choose(value === ALL_NAMESPACES && !isLimited ? "" : value)}
+    />
+  );
 }

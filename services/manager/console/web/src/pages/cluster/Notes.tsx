@@ -33,7 +33,9 @@ export function ClusterNotes({ mayListNodes }: { mayListNodes: boolean }) {
         </Note>
       )}
       {cluster.hibernation && <HibernatedNote />}
-      {mayListNodes && <ClusterSimulatedNote readyMachines={poolsOf(live, cluster).reduce((sum, pool) => sum + pool.ready, 0)} />}
+      {mayListNodes && (
+        <ClusterSimulatedNote readyMachines={poolsOf(live, cluster).reduce((sum, pool) => sum + pool.ready, 0)} />
+      )}
       <OperationNotes operations={operationsOf(live, cluster)} />
       {revision && (
         <Note tone="busy">
@@ -76,14 +78,17 @@ export function HibernatedNote({ onWoken }: { onWoken?: () => void }) {
   );
 }
 
-const isCancelable = ({ kind }: Operation) => kind === "machine.reboot" || (kind.startsWith("nodepool.") && kind !== "nodepool.delete");
+const isCancelable = ({ kind }: Operation) =>
+  kind === "machine.reboot" || (kind.startsWith("nodepool.") && kind !== "nodepool.delete");
 
 /** Shows the running operations and the most recent failure. */
 function OperationNotes({ operations }: { operations: readonly Operation[] }) {
   const { org, can } = useRights();
   const running = operations.filter((one) => one.state === "running");
   // Show only the newest failure, and only if no operation of the same kind has started since.
-  const failed = operations.find((one, index) => one.state === "failed" && !operations.slice(0, index).some((it) => it.kind === one.kind));
+  const failed = operations.find(
+    (one, index) => one.state === "failed" && !operations.slice(0, index).some((it) => it.kind === one.kind),
+  );
   return (
     <>
       {running.map((one) => (
@@ -94,7 +99,9 @@ function OperationNotes({ operations }: { operations: readonly Operation[] }) {
               {one.message && `: ${one.message}`}
             </span>
             <Progress value={one.progress} label={operationTitle(one)} />
-            {can("update_node_pool") && isCancelable(one) && <Button onClick={() => void calls.cancelOperation(org, one.id).catch(showErrorToast)}>Cancel</Button>}
+            {can("update_node_pool") && isCancelable(one) && (
+              <Button onClick={() => void calls.cancelOperation(org, one.id).catch(showErrorToast)}>Cancel</Button>
+            )}
           </div>
         </Note>
       ))}

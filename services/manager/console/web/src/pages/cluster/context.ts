@@ -25,7 +25,8 @@ export function useCluster(): CurrentCluster {
 export const ownNamespacesQuery = (org: string, cluster: string) =>
   queryOptions({
     queryKey: ["own-namespaces", cluster],
-    queryFn: async () => (await request<ClusterStatus>(`${calls.cluster(org, cluster)}/status`)).caller_namespaces ?? [],
+    queryFn: async () =>
+      (await request<ClusterStatus>(`${calls.cluster(org, cluster)}/status`)).caller_namespaces ?? [],
   });
 
 /** The cluster's conditions, for pages that show them. Asking for them does not wake it. */

@@ -20,10 +20,16 @@ export function useLinks() {
   const kept: Search = { at: at || undefined, namespace: namespace || undefined };
   const params = { org, cluster: cluster.name };
   return {
-    tab: (tab: string, search?: Search) => linkOptions({ to: "/o/$org/clusters/$cluster/$tab", params: { ...params, tab }, search: { ...kept, ...search } }),
-    pool: (pool: string) => linkOptions({ to: "/o/$org/clusters/$cluster/pools/$pool", params: { ...params, pool }, search: kept }),
+    tab: (tab: string, search?: Search) =>
+      linkOptions({ to: "/o/$org/clusters/$cluster/$tab", params: { ...params, tab }, search: { ...kept, ...search } }),
+    pool: (pool: string) =>
+      linkOptions({ to: "/o/$org/clusters/$cluster/pools/$pool", params: { ...params, pool }, search: kept }),
     list: (resource: string, search?: Search) =>
-      linkOptions({ to: "/o/$org/clusters/$cluster/resources/$resource", params: { ...params, resource }, search: { ...kept, ...search } }),
+      linkOptions({
+        to: "/o/$org/clusters/$cluster/resources/$resource",
+        params: { ...params, resource },
+        search: { ...kept, ...search },
+      }),
     object: (resource: string, of: { namespace?: string | undefined; name: string }, search?: Search) =>
       linkOptions({
         to: "/o/$org/clusters/$cluster/resources/$resource/$namespace/$name",
@@ -33,7 +39,12 @@ export function useLinks() {
   };
 }
 
-type Reference = { apiVersion?: string | undefined; kind?: string | undefined; namespace?: string | undefined; name?: string | undefined };
+type Reference = {
+  apiVersion?: string | undefined;
+  kind?: string | undefined;
+  namespace?: string | undefined;
+  name?: string | undefined;
+};
 
 /** Links to the object that a reference names. It is plain text if the cluster does not serve the kind, or the user may not read it. */
 export function ObjectLink({ of, children }: { of: Reference; children?: ReactNode }) {
@@ -41,5 +52,9 @@ export function ObjectLink({ of, children }: { of: Reference; children?: ReactNo
   const resource = findKind(useDiscovery().data ?? [], of);
   const canList = useCanList(of.namespace);
   if (!resource || !of.name || !canList(resource)) return children ?? of.name;
-  return <Link {...links.object(resource.id, { namespace: resource.namespaced ? of.namespace : undefined, name: of.name })}>{children ?? of.name}</Link>;
+  return (
+    <Link {...links.object(resource.id, { namespace: resource.namespaced ? of.namespace : undefined, name: of.name })}>
+      {children ?? of.name}
+    </Link>
+  );
 }

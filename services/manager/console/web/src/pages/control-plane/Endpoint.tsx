@@ -8,7 +8,8 @@ export function Endpoint({ of: { endpoint, tls_server_name } }: { of: ClusterSta
       <code>{endpoint}</code>
       {tls_server_name && (
         <div className="hint">
-          Other clusters share this address. A client must send the TLS server name <code>{tls_server_name}</code>, as it does with the kubeconfig from Connect.
+          Other clusters share this address. A client must send the TLS server name <code>{tls_server_name}</code>, as
+          it does with the kubeconfig from Connect.
         </div>
       )}
     </>

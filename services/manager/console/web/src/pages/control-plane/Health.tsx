@@ -49,7 +49,15 @@ export default function Health({ path }: { path: string }) {
                   return (
                     <tr key={type}>
                       <th scope="row">{title}</th>
-                      <td>{status === "True" ? <Badge tone={ifTrue}>Yes</Badge> : status === "False" ? <Badge tone={ifFalse}>No</Badge> : <Badge tone="idle">Unknown</Badge>}</td>
+                      <td>
+                        {status === "True" ? (
+                          <Badge tone={ifTrue}>Yes</Badge>
+                        ) : status === "False" ? (
+                          <Badge tone={ifFalse}>No</Badge>
+                        ) : (
+                          <Badge tone="idle">Unknown</Badge>
+                        )}
+                      </td>
                       <td className="message">{capitalized(message)}</td>
                     </tr>
                   );

@@ -14,7 +14,8 @@ export default function Placement() {
             {blocked && <Note tone="bad">{blocked}</Note>}
             <p>
               Desired replicas: {replicas}
-              {max_per_zone != null && `, at most ${max_per_zone} per zone`}. The cell with rank 1 would get the next one.
+              {max_per_zone != null && `, at most ${max_per_zone} per zone`}. The cell with rank 1 would get the next
+              one.
             </p>
             <Table label="Placement" head={["Cell", "Zone", "Host", "Replica", "Rank", "Reason"]}>
               {cells.map(({ cell, zone, host, role, rank, reason }) => (

@@ -24,8 +24,15 @@ export default function Usage() {
     <Polled label="the usage" id={cluster.id} load={() => calls.usage(org, cluster.id)}>
       {(usage) => (
         <>
-          <Heading title="Usage" actions={can("update_storage") && <SetMemoryBudget currentBytes={usage.memory.budget_bytes} />} />
-          {usage.missing_replicas > 0 && <Note tone="bad">Replicas that did not respond: {usage.missing_replicas}. Their load is missing below.</Note>}
+          <Heading
+            title="Usage"
+            actions={can("update_storage") && <SetMemoryBudget currentBytes={usage.memory.budget_bytes} />}
+          />
+          {usage.missing_replicas > 0 && (
+            <Note tone="bad">
+              Replicas that did not respond: {usage.missing_replicas}. Their load is missing below.
+            </Note>
+          )}
           <Totals usage={usage} />
           {usage.memory.budget_bytes != null && <ApiCharts usage={usage} />}
           <Clients usage={usage} title={ownNamespaces.length > 0 ? "Your API clients" : "API clients"} />
@@ -58,9 +65,18 @@ function Totals({ usage: { storage, memory, cpu_seconds } }: { usage: ClusterUsa
 function ApiCharts({ usage }: { usage: ClusterUsage }) {
   const minutes = everyMinute(usage, Date.now());
   const times = minutes.map(({ time }) => time);
-  const perMinute = (label: string, value: (load: Minute) => number) => ({ label, values: minutes.map(({ load }) => (load ? value(load) : 0)) });
-  const slowest = (label: string, share: number) => ({ label, values: minutes.map(({ load }) => percentile(load?.latency_buckets ?? [], share)) });
-  const stored = (label: string, key: "used_bytes" | "used_keys") => ({ label, values: minutes.map((minute) => minute.stored?.[key] ?? null) });
+  const perMinute = (label: string, value: (load: Minute) => number) => ({
+    label,
+    values: minutes.map(({ load }) => (load ? value(load) : 0)),
+  });
+  const slowest = (label: string, share: number) => ({
+    label,
+    values: minutes.map(({ load }) => percentile(load?.latency_buckets ?? [], share)),
+  });
+  const stored = (label: string, key: "used_bytes" | "used_keys") => ({
+    label,
+    values: minutes.map((minute) => minute.stored?.[key] ?? null),
+  });
   const quota = { label: "Quota", dashed: true, values: times.map(() => usage.storage.quota_bytes ?? null) };
   const errors = [
     perMinute("Client (4xx)", (load) => load.client_errors),
@@ -70,13 +86,28 @@ function ApiCharts({ usage }: { usage: ClusterUsage }) {
   return (
     <>
       <div className="grid">
-        <Chart title="Requests per minute" times={times} format={compact} series={[perMinute("Requests", (load) => load.requests)]} />
-        <Chart title="Latency" times={times} format={latency} series={[slowest("Median", 0.5), slowest("99th percentile", 0.99)]} />
+        <Chart
+          title="Requests per minute"
+          times={times}
+          format={compact}
+          series={[perMinute("Requests", (load) => load.requests)]}
+        />
+        <Chart
+          title="Latency"
+          times={times}
+          format={latency}
+          series={[slowest("Median", 0.5), slowest("99th percentile", 0.99)]}
+        />
         <Chart title="Errors per minute" times={times} format={compact} series={errors} />
       </div>
       <div className="grid">
         <Chart title="Stored objects" times={times} format={compact} series={[stored("Objects", "used_keys")]} />
-        <Chart title="Storage against quota" times={times} format={bytes} series={[stored("Used", "used_bytes"), quota]} />
+        <Chart
+          title="Storage against quota"
+          times={times}
+          format={bytes}
+          series={[stored("Used", "used_bytes"), quota]}
+        />
       </div>
     </>
   );
@@ -119,7 +150,10 @@ function Clients({ usage: { clients, window_seconds }, title }: { usage: Cluster
     );
   }
   return (
-    <Card title={title} description={`The heaviest of the last ${window_seconds < 90 ? "minute" : formatDuration(60 * Math.round(window_seconds / 60))}.`}>
+    <Card
+      title={title}
+      description={`The heaviest of the last ${window_seconds < 90 ? "minute" : formatDuration(60 * Math.round(window_seconds / 60))}.`}
+    >
       <Table label="Clients" head={["User", "Requests", "Rejected", "Time", "Sent", "Watches"]}>
         {clients.map((client) => (
           <tr key={JSON.stringify([client.user, client.user_agent])}>
@@ -141,8 +175,20 @@ function Clients({ usage: { clients, window_seconds }, title }: { usage: Cluster
 
 function Limits({ usage: { limits } }: { usage: ClusterUsage }) {
   const row = ([name, value]: [string, number]) => {
-    const text = name.endsWith("_bytes") ? bytes(value) : name.endsWith("_seconds") ? formatDuration(value) : count(value);
-    return [capitalized(name.replace(/_(bytes|seconds)$/, "").replace(/^max_/, "").replaceAll("_", " ")), text] as const;
+    const text = name.endsWith("_bytes")
+      ? bytes(value)
+      : name.endsWith("_seconds")
+        ? formatDuration(value)
+        : count(value);
+    return [
+      capitalized(
+        name
+          .replace(/_(bytes|seconds)$/, "")
+          .replace(/^max_/, "")
+          .replaceAll("_", " "),
+      ),
+      text,
+    ] as const;
   };
   return (
     <Card title="Fixed limits" description="These are the same for every cluster.">

@@ -14,7 +14,11 @@ test("quiet minutes have no load, and keep the last known storage", () => {
   const minutes = everyMinute(usage, 100 * 60_000);
   expect(minutes).toHaveLength(15);
   expect(minutes.slice(-5).map(({ load, stored }) => [load?.requests, stored?.used_keys])).toEqual([
-    [undefined, undefined], [4, 7], [undefined, 7], [undefined, 7], [undefined, 9],
+    [undefined, undefined],
+    [4, 7],
+    [undefined, 7],
+    [undefined, 7],
+    [undefined, 9],
   ]);
   expect(everyMinute(usage, 1e12)).toHaveLength(180);
 });

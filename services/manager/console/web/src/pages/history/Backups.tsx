@@ -27,9 +27,13 @@ export default function Backups({ path }: { path: string }) {
           <>
             {failing && <Note tone="bad">Backups are failing. New changes are not being backed up.</Note>}
             {restoring && <Note tone="busy">A restore is in progress.</Note>}
-            {incomplete && <Note tone="bad">The last restore did not finish. Run another restore to repair the cluster.</Note>}
+            {incomplete && (
+              <Note tone="bad">The last restore did not finish. Run another restore to repair the cluster.</Note>
+            )}
             {windows.length === 0 ? (
-              <Empty title="No backups yet">Every change is backed up within seconds, if the operator has turned backups on.</Empty>
+              <Empty title="No backups yet">
+                Every change is backed up within seconds, if the operator has turned backups on.
+              </Empty>
             ) : (
               <>
                 <AtTime windows={windows} onDone={setDone} />
@@ -50,9 +54,11 @@ function Outcome({ of, onDone }: DoneProps & { of: RestoreResult }) {
     <Note tone="good">
       <div className="operation">
         <span>
-          The cluster is restored to {formatTime(of.point.time, "seconds")}: {counted(of.written, "object")} written, and {of.deleted} deleted.{" "}
+          The cluster is restored to {formatTime(of.point.time, "seconds")}: {counted(of.written, "object")} written,
+          and {of.deleted} deleted.{" "}
           {of.rbac_withheld > 0 && `${of.rbac_withheld} roles and bindings differed and were left unchanged. `}
-          {!!of.lost_volumes && `${counted(of.lost_volumes, "claim")} may have no volume. Delete a claim only if its pod does not start.`}
+          {!!of.lost_volumes &&
+            `${counted(of.lost_volumes, "claim")} may have no volume. Delete a claim only if its pod does not start.`}
         </span>
         <RestoreButton moment={{ point: String(of.previous_revision), text: "before that restore" }} onDone={onDone}>
           Undo the restore
@@ -66,17 +72,34 @@ function AtTime({ windows, onDone }: DoneProps & { windows: RestorePoints["windo
   const [time, setTime] = useState(() => localInput(Date.now()));
   const [isRestoring, setRestoring] = useState(false);
   const date = new Date(time);
-  const moment = Number.isNaN(date.getTime()) ? undefined : { point: date.toISOString(), text: formatTime(date.getTime(), "seconds") };
+  const moment = Number.isNaN(date.getTime())
+    ? undefined
+    : { point: date.toISOString(), text: formatTime(date.getTime(), "seconds") };
   const sorted = windows.toSorted((a, b) => a.first.revision - b.first.revision);
-  const spans = sorted.map(({ first, last }, index) => `from ${formatTime(first.time, "seconds")} ${index === sorted.length - 1 ? "until now" : `to ${formatTime(last.time, "seconds")}`}`);
+  const spans = sorted.map(
+    ({ first, last }, index) =>
+      `from ${formatTime(first.time, "seconds")} ${index === sorted.length - 1 ? "until now" : `to ${formatTime(last.time, "seconds")}`}`,
+  );
   return (
-    <Card title="Go back to a time" description={`The backup has every moment ${spans.join(", and ")}. It has the cluster's objects, but not the data on its volumes.`}>
+    <Card
+      title="Go back to a time"
+      description={`The backup has every moment ${spans.join(", and ")}. It has the cluster's objects, but not the data on its volumes.`}
+    >
       <div className="toolbar">
-        <TextField compact label="Time" type="datetime-local" step={1} value={time} onChange={({ target }) => setTime(target.value)} />
+        <TextField
+          compact
+          label="Time"
+          type="datetime-local"
+          step={1}
+          value={time}
+          onChange={({ target }) => setTime(target.value)}
+        />
         <Button icon="undo" disabled={!moment} onClick={() => setRestoring(true)}>
           Restore to this time
         </Button>
-        {moment && <ForkButton moment={{ ...moment, text: `as it was on ${moment.text}` }} label="Fork from this time" />}
+        {moment && (
+          <ForkButton moment={{ ...moment, text: `as it was on ${moment.text}` }} label="Fork from this time" />
+        )}
       </div>
       {isRestoring && moment && <RestoreDialog moment={moment} onDone={onDone} onClose={() => setRestoring(false)} />}
     </Card>
@@ -93,12 +116,23 @@ function Changes({ onDone }: DoneProps) {
           Go back to before a change
         </h2>
         <div className="actions">
-          <Segmented label="Changes" options={["All changes", "Deletions"]} value={type ? "Deletions" : "All changes"} onChange={(value) => setType(value === "Deletions" ? "deleted" : "")} />
+          <Segmented
+            label="Changes"
+            options={["All changes", "Deletions"]}
+            value={type ? "Deletions" : "All changes"}
+            onChange={(value) => setType(value === "Deletions" ? "deleted" : "")}
+          />
           <RefreshButton query={query} />
         </div>
       </div>
-      <p className="intro">A restore takes the whole cluster back. To undo only one change, such as a deletion, open it and choose Undo.</p>
-      <Timeline query={query} onRestored={onDone} empty={<Empty title={type ? "Nothing has been deleted" : "No changes yet"} />} />
+      <p className="intro">
+        A restore takes the whole cluster back. To undo only one change, such as a deletion, open it and choose Undo.
+      </p>
+      <Timeline
+        query={query}
+        onRestored={onDone}
+        empty={<Empty title={type ? "Nothing has been deleted" : "No changes yet"} />}
+      />
     </section>
   );
 }

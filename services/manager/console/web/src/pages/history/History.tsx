@@ -19,25 +19,51 @@ import { RefreshButton, Timeline } from "./Timeline";
 
 /** Each search replays the backup, so wait until the user stops typing. */
 const TYPING_DELAY_MS = 400;
-const types = [{ value: "", text: "All" }, ...["created", "updated", "deleted"].map((value) => ({ value, text: capitalized(value) }))];
+const types = [
+  { value: "", text: "All" },
+  ...["created", "updated", "deleted"].map((value) => ({ value, text: capitalized(value) })),
+];
 
 export default function History({ path }: { path: string }) {
   const [links, navigate] = [useLinks(), useNavigate()];
-  const [[resource, setResource], [type, setType], [system, setSystem]] = [useSearchParam("resource"), useSearchParam("type"), useSearchParam("system")];
-  const [namespace, [name], [since], [until]] = [useNamespace() ?? "", useSearchParam("name"), useSearchParam("since"), useSearchParam("until")];
+  const [[resource, setResource], [type, setType], [system, setSystem]] = [
+    useSearchParam("resource"),
+    useSearchParam("type"),
+    useSearchParam("system"),
+  ];
+  const [namespace, [name], [since], [until]] = [
+    useNamespace() ?? "",
+    useSearchParam("name"),
+    useSearchParam("since"),
+    useSearchParam("until"),
+  ];
   const query = useChanges({ resource, namespace, name, type, since, until, system });
   // Events and leases have no history.
-  const known = (useDiscovery().data ?? []).filter((one) => one.verbs.includes("watch") && !["events", "events.events.k8s.io", "leases.coordination.k8s.io"].includes(one.id));
-  const resources = known.map((one) => ({ value: one.id, text: one.group ? `${pluralTitle(one)} (${one.group})` : pluralTitle(one) })).sort((a, b) => a.text.localeCompare(b.text));
+  const known = (useDiscovery().data ?? []).filter(
+    (one) =>
+      one.verbs.includes("watch") && !["events", "events.events.k8s.io", "leases.coordination.k8s.io"].includes(one.id),
+  );
+  const resources = known
+    .map((one) => ({ value: one.id, text: one.group ? `${pluralTitle(one)} (${one.group})` : pluralTitle(one) }))
+    .sort((a, b) => a.text.localeCompare(b.text));
   if (resource && !known.some((one) => one.id === resource)) resources.push({ value: resource, text: resource });
   const browse = (
     <FormDialog
       title="Browse the cluster as it was"
       trigger={<Button icon="clock">Browse the cluster as it was</Button>}
       submit="Browse"
-      onSubmit={async (form) => await navigate(links.tab("types", { at: String(await revisionAt(path, String(form.get("time")))) }))}
+      onSubmit={async (form) =>
+        await navigate(links.tab("types", { at: String(await revisionAt(path, String(form.get("time")))) }))
+      }
     >
-      <TextField label="Time" name="time" type="datetime-local" step={1} required hint="In your time zone. All resource pages then show that moment, read-only." />
+      <TextField
+        label="Time"
+        name="time"
+        type="datetime-local"
+        step={1}
+        required
+        hint="In your time zone. All resource pages then show that moment, read-only."
+      />
     </FormDialog>
   );
   const actions = (
@@ -58,7 +84,12 @@ export default function History({ path }: { path: string }) {
     <>
       <Heading title="History" actions={actions} />
       <div className="history-filters">
-        <SearchField label="Resource" value={resource} options={[{ value: "", text: "All" }, ...resources]} onChange={setResource} />
+        <SearchField
+          label="Resource"
+          value={resource}
+          options={[{ value: "", text: "All" }, ...resources]}
+          onChange={setResource}
+        />
         <TypedFilter label="Exact name" parameter="name" />
         <SelectField label="Change" value={type} options={types} onChange={setType} />
         <TypedFilter label="Since" parameter="since" isTime />
@@ -66,7 +97,11 @@ export default function History({ path }: { path: string }) {
       </div>
       <div className="toolbar">
         <NamespaceSelect />
-        <Checkbox label="Include status updates and controllers' objects" checked={system === "true"} onChange={(checked) => setSystem(checked ? "true" : "")} />
+        <Checkbox
+          label="Include status updates and controllers' objects"
+          checked={system === "true"}
+          onChange={(checked) => setSystem(checked ? "true" : "")}
+        />
       </div>
       <Timeline query={query} empty={empty} />
     </>
@@ -85,5 +120,12 @@ function TypedFilter({ label, parameter, isTime }: { label: string; parameter: s
   // A link can change the filter too.
   useEffect(() => setTyped((text) => (text !== undefined && toParameter(text) === saved ? text : undefined)), [saved]);
   const value = typed ?? (isTime ? localInput(saved).slice(0, 16) : saved);
-  return <TextField label={label} type={isTime ? "datetime-local" : "search"} value={value} onChange={(event) => setTyped(event.target.value)} />;
+  return (
+    <TextField
+      label={label}
+      type={isTime ? "datetime-local" : "search"}
+      value={value}
+      onChange={(event) => setTyped(event.target.value)}
+    />
+  );
 }

@@ -19,15 +19,25 @@ export default function ObjectHistory({ resource, object: { metadata } }: Object
   const [system, setSystem] = useSearchParam("system");
   const id = { resource: resource.id, namespace: metadata.namespace ?? null, name: metadata.name };
   // Reload after an edit, but not after each status update.
-  const query = useChanges({ ...id, namespace: metadata.namespace, system }, String(metadata.generation ?? (resource.subresources.includes("status") ? "" : metadata.resourceVersion)));
+  const query = useChanges(
+    { ...id, namespace: metadata.namespace, system },
+    String(metadata.generation ?? (resource.subresources.includes("status") ? "" : metadata.resourceVersion)),
+  );
   return (
     <>
       <div className="toolbar">
-        <Checkbox label="Include status updates" checked={system === "true"} onChange={(checked) => setSystem(checked ? "true" : "")} />
+        <Checkbox
+          label="Include status updates"
+          checked={system === "true"}
+          onChange={(checked) => setSystem(checked ? "true" : "")}
+        />
         <RefreshButton query={query} />
       </div>
       <div className="stack">
-        <Timeline query={query} empty={<Empty title="No changes">This object has not been edited since the history began.</Empty>} />
+        <Timeline
+          query={query}
+          empty={<Empty title="No changes">This object has not been edited since the history began.</Empty>}
+        />
         {query.data?.pages[0]?.oldest && <Compare id={id} changes={query.data.pages.flatMap((page) => page.items)} />}
       </div>
     </>
@@ -40,7 +50,10 @@ function Compare({ id, changes }: { id: ObjectId; changes: readonly Change[] }) 
   const form = useSubmit(async (values) => {
     const read = async (field: string) => {
       const moment = String(values.get(field));
-      const revision = moment === "time" ? await revisionAt(`/organizations/${org}/clusters/${cluster.id}`, String(values.get(`${field}-time`))) : moment;
+      const revision =
+        moment === "time"
+          ? await revisionAt(`/organizations/${org}/clusters/${cluster.id}`, String(values.get(`${field}-time`)))
+          : moment;
       return await readObject(kube.at(revision === "now" ? undefined : revision), id);
     };
     setVersions({ before: await read("From"), after: await read("To") });
@@ -71,13 +84,18 @@ function Moment({ label, changes, initial }: { label: string; changes: readonly 
   const [value, setValue] = useState(initial);
   const options = [
     { value: "now", text: "Now" },
-    ...changes.map(({ revision, time, type }) => ({ value: String(revision), text: `${formatTime(time, "seconds")}, ${type} (revision ${revision})` })),
+    ...changes.map(({ revision, time, type }) => ({
+      value: String(revision),
+      text: `${formatTime(time, "seconds")}, ${type} (revision ${revision})`,
+    })),
     { value: "time", text: "Another time" },
   ];
   return (
     <>
       <SelectField label={label} name={label} options={options} value={value} onChange={setValue} />
-      {value === "time" && <TextField label={`${label} time`} name={`${label}-time`} type="datetime-local" step={1} required />}
+      {value === "time" && (
+        <TextField label={`${label} time`} name={`${label}-time`} type="datetime-local" step={1} required />
+      )}
     </>
   );
 }

@@ -31,10 +31,12 @@ export async function previewOrError(preview: Promise<RestorePreview>): Promise<
 }
 
 /** Reads the user's answer from a form that contains {@link PreviewWarnings}. */
-export const volumeConsent = (form: FormData) => (form.has("replace_lost_volumes") ? { replace_lost_volumes: true } : {});
+export const volumeConsent = (form: FormData) =>
+  form.has("replace_lost_volumes") ? { replace_lost_volumes: true } : {};
 
 export function PreviewWarnings({ of }: { of: PreviewOutcome }) {
-  if (of instanceof ApiError) return <Note tone="bad">The preview failed: {of.detail}. You can continue without it.</Note>;
+  if (of instanceof ApiError)
+    return <Note tone="bad">The preview failed: {of.detail}. You can continue without it.</Note>;
   return (
     <>
       <p>
@@ -94,8 +96,19 @@ export function RestoreDialog({ moment, onDone, onClose }: RestoreProps & { onCl
     void refreshChanges();
   };
   return (
-    <FormDialog danger wide title={`Restore ${cluster.name} to ${moment.text}`} submit="Restore" disabled={!preview.data} onSubmit={restore} onClose={onClose}>
-      <p>The whole cluster goes back, and objects that were created since are deleted. Nodes, tokens and keys stay as they are. You can undo a restore.</p>
+    <FormDialog
+      danger
+      wide
+      title={`Restore ${cluster.name} to ${moment.text}`}
+      submit="Restore"
+      disabled={!preview.data}
+      onSubmit={restore}
+      onClose={onClose}
+    >
+      <p>
+        The whole cluster goes back, and objects that were created since are deleted. Nodes, tokens and keys stay as
+        they are. You can undo a restore.
+      </p>
       <Loaded query={preview} label="the preview">
         {(outcome) =>
           outcome && (
@@ -106,7 +119,12 @@ export function RestoreDialog({ moment, onDone, onClose }: RestoreProps & { onCl
           )
         }
       </Loaded>
-      <SwitchField label="Also restore roles and bindings" hint="This brings back permissions that were revoked since." checked={withRbac} onChange={setWithRbac} />
+      <SwitchField
+        label="Also restore roles and bindings"
+        hint="This brings back permissions that were revoked since."
+        checked={withRbac}
+        onChange={setWithRbac}
+      />
       <TextField label={`Type ${cluster.name} to confirm`} required pattern={cluster.name} title={cluster.name} />
     </FormDialog>
   );
@@ -133,7 +151,8 @@ function UndoneChanges({ after }: { after: number }) {
       <ul className="affected" aria-label="Changes that are undone">
         {undone.slice(0, MAX_UNDONE_SHOWN).map(({ revision, resource, namespace, name, type, user }) => (
           <li key={revision}>
-            {types?.find((one) => one.id === resource)?.kind ?? resource} {namespace ? `${namespace}/${name}` : name} was {type}
+            {types?.find((one) => one.id === resource)?.kind ?? resource} {namespace ? `${namespace}/${name}` : name}{" "}
+            was {type}
             {user && ` by ${user}`}
           </li>
         ))}
@@ -162,13 +181,27 @@ function ForkDialog({ moment: { point, text }, onClose }: { moment: Moment; onCl
   const navigate = useNavigate();
   const preview = useReview(true, () => previewOrError(calls.previewFork(org, cluster.id, point)));
   const fork = async (form: FormData) => {
-    const forked = await calls.fork(org, { source: cluster.id, name: String(form.get("name")).trim(), point, ...volumeConsent(form) });
+    const forked = await calls.fork(org, {
+      source: cluster.id,
+      name: String(form.get("name")).trim(),
+      point,
+      ...volumeConsent(form),
+    });
     liveOf(org).put({ type: "cluster", value: forked.cluster });
     await navigate({ to: "/o/$org/clusters/$cluster", params: { org, cluster: forked.cluster.name } });
   };
   return (
-    <FormDialog title={`Fork ${cluster.name} ${text}`} submit="Fork" disabled={!preview.data} onSubmit={fork} onClose={onClose}>
-      <p>This creates a new cluster with a copy of the objects, except nodes, tokens and webhooks. {cluster.name} stays as it is.</p>
+    <FormDialog
+      title={`Fork ${cluster.name} ${text}`}
+      submit="Fork"
+      disabled={!preview.data}
+      onSubmit={fork}
+      onClose={onClose}
+    >
+      <p>
+        This creates a new cluster with a copy of the objects, except nodes, tokens and webhooks. {cluster.name} stays
+        as it is.
+      </p>
       <TextField label="Name" name="name" required autoFocus {...NAME_RULES} />
       <Loaded query={preview} label="the preview">
         {(outcome) => outcome && <PreviewWarnings of={outcome} />}

@@ -42,7 +42,15 @@ export function RefreshButton({ query }: { query: ChangesQuery }) {
 type OnRestored = ((restored: RestoreResult) => void) | undefined;
 
 /** With `onRestored`, each row has a button that restores the cluster. Otherwise that button is in the row's details. */
-export function Timeline({ query, empty, onRestored }: { query: ChangesQuery; empty: ReactNode; onRestored?: OnRestored }) {
+export function Timeline({
+  query,
+  empty,
+  onRestored,
+}: {
+  query: ChangesQuery;
+  empty: ReactNode;
+  onRestored?: OnRestored;
+}) {
   const [openEntries, setOpenEntries] = useState(0);
   const loaded = query.data?.pages ?? [];
   // New changes would move the entry that the user is reading, and a reload costs one replay for each page.
@@ -52,7 +60,12 @@ export function Timeline({ query, empty, onRestored }: { query: ChangesQuery; em
     <Loaded query={query} label="the history">
       {({ pages }) => {
         const [changes, oldest] = [pages.flatMap((page) => page.items), pages[0]?.oldest];
-        if (!oldest) return <Empty title="This cluster has no history">History comes from the cluster's backup. Ask the operator to enable backups.</Empty>;
+        if (!oldest)
+          return (
+            <Empty title="This cluster has no history">
+              History comes from the cluster's backup. Ask the operator to enable backups.
+            </Empty>
+          );
         return (
           <div className="stack">
             {changes.length === 0 && !query.hasNextPage && empty}
@@ -61,7 +74,12 @@ export function Timeline({ query, empty, onRestored }: { query: ChangesQuery; em
                 <h3>{day}</h3>
                 <ol>
                   {changes.map((change) => (
-                    <Entry key={`${change.revision} ${change.time}`} change={change} onRestored={onRestored} setOpenEntries={setOpenEntries} />
+                    <Entry
+                      key={`${change.revision} ${change.time}`}
+                      change={change}
+                      onRestored={onRestored}
+                      setOpenEntries={setOpenEntries}
+                    />
                   ))}
                 </ol>
               </div>
@@ -71,7 +89,11 @@ export function Timeline({ query, empty, onRestored }: { query: ChangesQuery; em
                 Load more
               </Button>
             ) : (
-              <p className="hint">{query.hasNextPage ? "Use the filters to see older changes." : `The history begins on ${formatTime(oldest)}.`}</p>
+              <p className="hint">
+                {query.hasNextPage
+                  ? "Use the filters to see older changes."
+                  : `The history begins on ${formatTime(oldest)}.`}
+              </p>
             )}
           </div>
         );
@@ -80,11 +102,18 @@ export function Timeline({ query, empty, onRestored }: { query: ChangesQuery; em
   );
 }
 
-type EntryProps = { change: Change; onRestored: OnRestored; setOpenEntries: (update: (count: number) => number) => void };
+type EntryProps = {
+  change: Change;
+  onRestored: OnRestored;
+  setOpenEntries: (update: (count: number) => number) => void;
+};
 
 const ACTIONS = { created: "creation", updated: "update", deleted: "deletion" };
 
-const momentBefore = ({ revision, type, name }: Change, kind: string) => ({ point: String(revision - 1), text: `before the ${ACTIONS[type]} of ${kind} ${name}` });
+const momentBefore = ({ revision, type, name }: Change, kind: string) => ({
+  point: String(revision - 1),
+  text: `before the ${ACTIONS[type]} of ${kind} ${name}`,
+});
 
 function Entry({ change, onRestored, setOpenEntries }: EntryProps) {
   const [open, setOpen] = useState(false);
@@ -99,12 +128,15 @@ function Entry({ change, onRestored, setOpenEntries }: EntryProps) {
     <li className={onRestored && "restorable"}>
       <button type="button" className="change" aria-expanded={open} onClick={() => setOpen(!open)}>
         <Icon name={open ? "chevron" : "right"} />
-        <time dateTime={change.time}>{new Date(change.time).toLocaleTimeString()}</time> <Badge tone={tones[change.type]}>{change.type}</Badge>{" "}
+        <time dateTime={change.time}>{new Date(change.time).toLocaleTimeString()}</time>{" "}
+        <Badge tone={tones[change.type]}>{change.type}</Badge>{" "}
         <span className="change-object">
-          <span className="quiet-text">{kind}</span> <strong>{change.name}</strong> {change.namespace && <span className="label">{change.namespace}</span>}
+          <span className="quiet-text">{kind}</span> <strong>{change.name}</strong>{" "}
+          {change.namespace && <span className="label">{change.namespace}</span>}
         </span>{" "}
         <span className="change-author">
-          {change.user ? <UserName user={change.user} /> : <span className="quiet-text">no user recorded</span>} {change.manager && <span className="quiet-text">via {change.manager}</span>}
+          {change.user ? <UserName user={change.user} /> : <span className="quiet-text">no user recorded</span>}{" "}
+          {change.manager && <span className="quiet-text">via {change.manager}</span>}
         </span>
       </button>
       {onRestored && (
@@ -120,7 +152,11 @@ function Entry({ change, onRestored, setOpenEntries }: EntryProps) {
 /** Only admins may list API tokens, so other users see a token's ID alone. */
 function UserName({ user }: { user: string }) {
   const admin = useRights().can("list_members");
-  const tokens = useQuery({ queryKey: ["token-descriptions"], queryFn: calls.tokens, enabled: admin && user.startsWith(TOKEN_PREFIX) });
+  const tokens = useQuery({
+    queryKey: ["token-descriptions"],
+    queryFn: calls.tokens,
+    enabled: admin && user.startsWith(TOKEN_PREFIX),
+  });
   return describeUser(user, tokens.data ?? []);
 }
 
@@ -141,7 +177,8 @@ function Details({ change, kind, offersRestore }: { change: Change; kind: string
   });
   const existedAt = String(type === "deleted" ? revision - 1 : revision);
   const moment = momentBefore(change, kind);
-  const announce = ({ written, deleted }: RestoreResult) => showToast("Cluster restored", `${counted(written, "object")} written, and ${deleted} deleted.`);
+  const announce = ({ written, deleted }: RestoreResult) =>
+    showToast("Cluster restored", `${counted(written, "object")} written, and ${deleted} deleted.`);
   return (
     <div className="change-details stack">
       <Loaded query={versions} label="the change">
@@ -150,7 +187,10 @@ function Details({ change, kind, offersRestore }: { change: Change; kind: string
             <ObjectDiff label={`Changes of ${name} in revision ${revision}`} before={before} after={after} />
             <div className="toolbar">
               {!kube.revision && <Undo change={change} title={`${kind} ${name}`} before={before} after={after} />}
-              <Link className="button" {...links.object(resource, { namespace: change.namespace ?? undefined, name }, { at: existedAt })}>
+              <Link
+                className="button"
+                {...links.object(resource, { namespace: change.namespace ?? undefined, name }, { at: existedAt })}
+              >
                 Open as it was
               </Link>
               <Link className="button" {...links.tab("types", { at: String(revision - 1) })}>
@@ -161,7 +201,9 @@ function Details({ change, kind, offersRestore }: { change: Change; kind: string
                   Restore the cluster to before
                 </RestoreButton>
               )}
-              {mayRestore && !offersRestore && <ForkButton moment={{ ...moment, text: `from ${moment.text}` }} label="Fork from before" />}
+              {mayRestore && !offersRestore && (
+                <ForkButton moment={{ ...moment, text: `from ${moment.text}` }} label="Fork from before" />
+              )}
               <span className="hint count">Revision {revision}</span>
             </div>
           </>

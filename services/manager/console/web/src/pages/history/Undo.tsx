@@ -29,18 +29,34 @@ type UndoPlan = {
   run?: (form: FormData) => Promise<unknown>;
 };
 
-async function planUndo(kube: KubeCluster, { change, before, after }: Props, org: string, cluster: string): Promise<UndoPlan> {
+async function planUndo(
+  kube: KubeCluster,
+  { change, before, after }: Props,
+  org: string,
+  cluster: string,
+): Promise<UndoPlan> {
   const [resource, present] = [await findResource(kube, change.resource), await readObject(kube, change)];
   if (!resource) return { text: "Its type no longer exists. Undo the deletion of its CustomResourceDefinition first." };
   if (change.type === "deleted") {
     if (present) return { text: "An object with this name exists now, so there is no deletion to undo." };
     // The server restores the object's last version, which must be the one in the preview.
-    const query = { resource: change.resource, namespace: change.namespace ?? undefined, name: change.name, type: "deleted", limit: "1" };
+    const query = {
+      resource: change.resource,
+      namespace: change.namespace ?? undefined,
+      name: change.name,
+      type: "deleted",
+      limit: "1",
+    };
     const [last] = (await kube.request<ChangePage>("/history/changes", { query })).items;
-    if (last && last.revision !== change.revision) return { text: "The object was created and deleted again since. Undo its latest deletion instead." };
+    if (last && last.revision !== change.revision)
+      return { text: "The object was created and deleted again since. Undo its latest deletion instead." };
     const result = before && structuredClone(before);
     delete result?.metadata.deletionTimestamp;
-    const target = { resource: change.resource, name: change.name, ...(change.namespace && { namespace: change.namespace }) };
+    const target = {
+      resource: change.resource,
+      name: change.name,
+      ...(change.namespace && { namespace: change.namespace }),
+    };
     return {
       text: "This restores the object as it was before its deletion began, with the objects that it contained or owned.",
       result,
@@ -48,16 +64,22 @@ async function planUndo(kube: KubeCluster, { change, before, after }: Props, org
       run: (form) => calls.undelete(org, cluster, { ...target, ...volumeConsent(form) }),
     };
   }
-  if (!present || !after || present.metadata.uid !== after.metadata.uid) return { text: "The object was deleted since, so this change no longer has an effect." };
+  if (!present || !after || present.metadata.uid !== after.metadata.uid)
+    return { text: "The object was deleted since, so this change no longer has an effect." };
   const path = resourcePath(resource, change.namespace ?? undefined, change.name);
   if (change.type === "created") {
     const body = { preconditions: { uid: present.metadata.uid }, propagationPolicy: "Background" };
-    return { text: "This deletes the object, and the objects that it contains or owns.", present, run: () => kube.request(path, { method: "DELETE", body }) };
+    return {
+      text: "This deletes the object, and the objects that it contains or owns.",
+      present,
+      run: () => kube.request(path, { method: "DELETE", body }),
+    };
   }
   const body = before && reversePatch(before, after, present);
   if (!body) return { text: "This change affected only fields that the cluster maintains, such as the status." };
   const result = await kube.request(path, { method: "PATCH", body, query: { dryRun: "All" } });
-  const text = "This reverses the change in the present object. Later changes stay, except those to the same field or list.";
+  const text =
+    "This reverses the change in the present object. Later changes stay, except those to the same field or list.";
   return { text, present, result, run: () => kube.request(path, { method: "PATCH", body }) };
 }
 
@@ -67,12 +89,16 @@ export function Undo(props: Props) {
   const can = useCan(change.namespace ?? undefined);
   const mayUndelete = useRights().can("undelete");
   const resource = useDiscovery().data?.find((one) => one.id === change.resource);
-  const allowed = change.type === "deleted" ? mayUndelete : resource && can(change.type === "created" ? "delete" : "patch", resource.group, resource.plural);
+  const allowed =
+    change.type === "deleted"
+      ? mayUndelete
+      : resource && can(change.type === "created" ? "delete" : "patch", resource.group, resource.plural);
   if (!allowed) return null;
   const queryKey = ["undo", kube.proxy, change.revision];
   const apply = async (form: FormData) => {
     const plan = queryClient.getQueryData<UndoPlan>(queryKey);
-    if (!plan?.run) throw new ApiError(0, "Nothing was changed", plan ? "This change cannot be undone." : "Wait for the preview.");
+    if (!plan?.run)
+      throw new ApiError(0, "Nothing was changed", plan ? "This change cannot be undone." : "Wait for the preview.");
     await plan.run(form).catch(async (thrown: unknown) => {
       // The object may have changed since the preview.
       await queryClient.invalidateQueries({ queryKey });
@@ -83,7 +109,13 @@ export function Undo(props: Props) {
   };
   const action = { created: "creation", updated: "update", deleted: "deletion" }[change.type];
   return (
-    <FormDialog wide title={`Undo the ${action} of ${title}`} trigger={<Button icon="undo">Undo</Button>} submit={`Undo ${action}`} onSubmit={apply}>
+    <FormDialog
+      wide
+      title={`Undo the ${action} of ${title}`}
+      trigger={<Button icon="undo">Undo</Button>}
+      submit={`Undo ${action}`}
+      onSubmit={apply}
+    >
       <Preview {...props} queryKey={queryKey} />
     </FormDialog>
   );
@@ -91,7 +123,15 @@ export function Undo(props: Props) {
 
 function Preview({ queryKey, ...props }: Props & { queryKey: readonly unknown[] }) {
   const [kube, { org, cluster }] = [useKube(), useCluster()];
-  const plan = useQuery({ queryKey, queryFn: () => planUndo(kube, props, org, cluster.id), gcTime: 0, staleTime: 0, retry: false, refetchOnWindowFocus: false, refetchOnReconnect: false });
+  const plan = useQuery({
+    queryKey,
+    queryFn: () => planUndo(kube, props, org, cluster.id),
+    gcTime: 0,
+    staleTime: 0,
+    retry: false,
+    refetchOnWindowFocus: false,
+    refetchOnReconnect: false,
+  });
   return (
     <Loaded query={plan} label="the preview">
       {({ text, present, result, warnings, run }) =>

@@ -23,5 +23,10 @@ test.each([
   ["token:deleted", "token:deleted"],
   ["a1", "a1"],
 ])("describes the user %s", (user, expected) => {
-  expect(describeUser(user, [{ id: "a1", description: "deploy from CI" }, { id: "b2", description: "" }])).toBe(expected);
+  expect(
+    describeUser(user, [
+      { id: "a1", description: "deploy from CI" },
+      { id: "b2", description: "" },
+    ]),
+  ).toBe(expected);
 });

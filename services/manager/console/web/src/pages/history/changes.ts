@@ -19,7 +19,8 @@ export type ChangePage = { items: Change[]; continue: string | null; oldest: str
 /** Identifies an object, whether or not it exists. */
 export type ObjectId = Pick<Change, "resource" | "namespace" | "name">;
 
-const isMap = (value: unknown): value is Record<string, unknown> => typeof value === "object" && value !== null && !Array.isArray(value);
+const isMap = (value: unknown): value is Record<string, unknown> =>
+  typeof value === "object" && value !== null && !Array.isArray(value);
 
 /** Returns the JSON merge patch that turns `from` into `to`, or `undefined` if they are equal. */
 function mergePatch(from: unknown, to: unknown): unknown {
@@ -27,7 +28,9 @@ function mergePatch(from: unknown, to: unknown): unknown {
   // A map that `to` lacks is removed key by key, so that keys which were added later stay.
   if (!isMap(from) || !(isMap(to) || to === undefined)) return to ?? null;
   const [source, target] = [new Map(Object.entries(from)), new Map(Object.entries(to ?? {}))];
-  const entries = [...new Set([...source.keys(), ...target.keys()])].map((key) => [key, mergePatch(source.get(key), target.get(key))] as const);
+  const entries = [...new Set([...source.keys(), ...target.keys()])].map(
+    (key) => [key, mergePatch(source.get(key), target.get(key))] as const,
+  );
   const changed = entries.filter(([, value]) => value !== undefined);
   if (changed.length > 0) return Object.fromEntries(changed);
   return to === undefined ? null : undefined;
@@ -36,7 +39,9 @@ function mergePatch(from: unknown, to: unknown): unknown {
 /** Replaces with null each map of `patch` that would leave an empty map which `original` lacks. */
 function removeEmptied(patch: unknown, original: unknown, present: unknown): unknown {
   if (!isMap(patch) || !isMap(present)) return isMap(patch) && original === undefined ? null : patch;
-  const entries = Object.entries(patch).map(([key, value]) => [key, removeEmptied(value, isMap(original) ? original[key] : undefined, present[key])] as const);
+  const entries = Object.entries(patch).map(
+    ([key, value]) => [key, removeEmptied(value, isMap(original) ? original[key] : undefined, present[key])] as const,
+  );
   const result = Object.fromEntries(entries);
   return original === undefined && Object.keys(present).every((key) => result[key] === null) ? null : result;
 }
@@ -44,7 +49,10 @@ function removeEmptied(patch: unknown, original: unknown, present: unknown): unk
 /** Returns the part of an object that users edit. */
 function editable({ status: _, metadata: { labels, annotations, finalizers, ownerReferences }, ...rest }: AnyObject) {
   const { "deployment.kubernetes.io/revision": __, ...kept } = annotations ?? {};
-  return { ...rest, metadata: { labels, annotations: Object.keys(kept).length > 0 ? kept : undefined, finalizers, ownerReferences } };
+  return {
+    ...rest,
+    metadata: { labels, annotations: Object.keys(kept).length > 0 ? kept : undefined, finalizers, ownerReferences },
+  };
 }
 
 /**
@@ -54,7 +62,10 @@ function editable({ status: _, metadata: { labels, annotations, finalizers, owne
 export function reversePatch(before: AnyObject, after: AnyObject, present: AnyObject): object | undefined {
   const patch = removeEmptied(mergePatch(editable(after), editable(before)), editable(before), present);
   if (!isMap(patch)) return undefined;
-  return { ...patch, metadata: { ...(patch["metadata"] as object | undefined), resourceVersion: present.metadata.resourceVersion } };
+  return {
+    ...patch,
+    metadata: { ...(patch["metadata"] as object | undefined), resourceVersion: present.metadata.resourceVersion },
+  };
 }
 
 /** The start of an API token's user name, which ends with its ID. */

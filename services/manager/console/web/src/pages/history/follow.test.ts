@@ -5,7 +5,11 @@ import { follow } from "./follow";
 afterEach(() => void vi.useRealTimers());
 
 /** Returns the number of reloads in one minute. */
-async function reloads({ revision = (): string | undefined => String(Date.now()), reloadMs = 0, hidden = false }): Promise<number> {
+async function reloads({
+  revision = (): string | undefined => String(Date.now()),
+  reloadMs = 0,
+  hidden = false,
+}): Promise<number> {
   vi.useFakeTimers();
   const controller = new AbortController();
   const reload = vi.fn(async () => reloadMs > 0 && (await sleep(reloadMs)));

@@ -10,7 +10,15 @@ import { useResource } from "../Resource";
 const scrollToEnd = (element: HTMLElement | null) => element?.scrollTo(0, element.scrollHeight);
 
 /** `path` is the pool's REST path. Without `machine`, it shows the pool's last machine that failed to join. */
-export function BootLogDialog({ path, machine, onClose }: { path: string; machine: string | undefined; onClose: () => void }) {
+export function BootLogDialog({
+  path,
+  machine,
+  onClose,
+}: {
+  path: string;
+  machine: string | undefined;
+  onClose: () => void;
+}) {
   const query = useResource<BootLog>(`${path}/boot-log${machine ? `?machine=${encodeURIComponent(machine)}` : ""}`);
   return (
     <InfoDialog title="Boot log" onClose={onClose}>
@@ -20,7 +28,13 @@ export function BootLogDialog({ path, machine, onClose }: { path: string; machin
             <p>
               The end of the console output of {found.machine}, without join tokens. Age: <Age of={found.read_at} />
             </p>
-            <pre key={found.read_at} ref={scrollToEnd} className="log boot-log" tabIndex={0} aria-label="Console output">
+            <pre
+              key={found.read_at}
+              ref={scrollToEnd}
+              className="log boot-log"
+              tabIndex={0}
+              aria-label="Console output"
+            >
               {found.log || "There is no output yet. A cloud may need some minutes to show it."}
             </pre>
           </>

@@ -25,11 +25,17 @@ export default function Join({ path }: { path: string }) {
     <div className="settings">
       <Card title="Join a machine">
         <Form form={form} buttons={!created && button}>
-          <p>Any Linux machine that can reach the gateway can be a node, even behind NAT. Run the join command on it as root.</p>
+          <p>
+            Any Linux machine that can reach the gateway can be a node, even behind NAT. Run the join command on it as
+            root.
+          </p>
           {created && (
             <div>
               <CopyBlock secret label="the join command" text={created.install_command ?? created.command} />
-              <p className="hint">{created.expires_at && `It is valid until ${formatTime(created.expires_at)}. `}The machine appears under Nodes once it has joined.</p>
+              <p className="hint">
+                {created.expires_at && `It is valid until ${formatTime(created.expires_at)}. `}The machine appears under
+                Nodes once it has joined.
+              </p>
             </div>
           )}
         </Form>

@@ -29,7 +29,12 @@ export default function NodeList() {
       { title: "Version", width: 7, value: (node) => node.status?.nodeInfo?.kubeletVersion ?? "" },
       { title: "Address", width: 9, value: nodeAddress },
       { title: "CPU", width: 4.5, value: (node) => quantity(node.status?.allocatable?.cpu) },
-      { title: "Memory", width: 7, value: (node) => quantity(node.status?.allocatable?.memory), cell: (node) => memory(node.status?.allocatable?.memory) },
+      {
+        title: "Memory",
+        width: 7,
+        value: (node) => quantity(node.status?.allocatable?.memory),
+        cell: (node) => memory(node.status?.allocatable?.memory),
+      },
       { title: "Pods", width: 4.5, value: (node) => counts.get(node.metadata.name) ?? 0 },
       createdColumn,
     ];
@@ -51,7 +56,15 @@ export default function NodeList() {
   );
   return (
     <Collection of={nodes} label="nodes" empty={empty}>
-      <DataTable label="Nodes" rows={rows} columns={columns} id={keyOf} keywords={labelText} filterParam="q" empty={null} />
+      <DataTable
+        label="Nodes"
+        rows={rows}
+        columns={columns}
+        id={keyOf}
+        keywords={labelText}
+        filterParam="q"
+        empty={null}
+      />
     </Collection>
   );
 }

@@ -32,10 +32,18 @@ export function Pool() {
   );
   return (
     <>
-      <Heading title={name} above={back} actions={pool && pool.state !== "deleting" && can("delete_node_pool") && <DeletePool pool={pool} />}>
+      <Heading
+        title={name}
+        above={back}
+        actions={pool && pool.state !== "deleting" && can("delete_node_pool") && <DeletePool pool={pool} />}
+      >
         {pool && <StateBadge state={pool.state} />}
       </Heading>
-      {pool ? <PoolCards pool={pool} /> : <Empty title={`The node pool ${name} does not exist`}>It may have been deleted.</Empty>}
+      {pool ? (
+        <PoolCards pool={pool} />
+      ) : (
+        <Empty title={`The node pool ${name} does not exist`}>It may have been deleted.</Empty>
+      )}
     </>
   );
 }
@@ -46,7 +54,11 @@ function PoolCards({ pool }: { pool: NodePool }) {
   const types = useMachineTypes(pool.provider);
   const versions = useVersions();
   const path = `${calls.cluster(org, cluster.id)}/nodepools/${pool.id}`;
-  const common = { ...usePoolChange()(pool), path, editable: useRights().can("update_node_pool") && pool.state !== "deleting" };
+  const common = {
+    ...usePoolChange()(pool),
+    path,
+    editable: useRights().can("update_node_pool") && pool.state !== "deleting",
+  };
   const replaces = "A change replaces machines. You see how many before it is saved.";
   return (
     <>
@@ -55,7 +67,9 @@ function PoolCards({ pool }: { pool: NodePool }) {
           {capitalized(message)}
         </Note>
       ))}
-      {pool.state === "failed" && !pool.conditions?.length && <Note tone="bad">{capitalized(pool.message ?? "The pool has failed.")}</Note>}
+      {pool.state === "failed" && !pool.conditions?.length && (
+        <Note tone="bad">{capitalized(pool.message ?? "The pool has failed.")}</Note>
+      )}
       <Machines pool={pool} path={path} />
       <div className="columns pool-settings">
         <div>
@@ -64,8 +78,19 @@ function PoolCards({ pool }: { pool: NodePool }) {
           <SettingsCard {...common} title="Replacement and repair" fields={maintenanceFields(defaults)} />
         </div>
         <div>
-          <SettingsCard {...common} title="Machine settings" description={replaces} fields={machineFields(defaults, pool, types, cluster.settings?.allowed_cloud_resources ?? [])} facts={[["Provider", pool.provider]]} />
-          <SettingsCard {...common} title="Node settings" description={replaces} fields={nodeFields(defaults, versions)} />
+          <SettingsCard
+            {...common}
+            title="Machine settings"
+            description={replaces}
+            fields={machineFields(defaults, pool, types, cluster.settings?.allowed_cloud_resources ?? [])}
+            facts={[["Provider", pool.provider]]}
+          />
+          <SettingsCard
+            {...common}
+            title="Node settings"
+            description={replaces}
+            fields={nodeFields(defaults, versions)}
+          />
         </div>
       </div>
     </>
@@ -80,21 +105,45 @@ function Machines({ pool, path }: { pool: NodePool; path: string }) {
   const links = useLinks();
   const [asked, setAsked] = useState<{ action: MachineAction; machine: string }>();
   const [bootLog, setBootLog] = useState<{ machine?: string }>();
-  const hasFailedToJoin = can("get_boot_log") && pool.conditions?.some(({ reason, message }) => reason === "MachineFailed" && message.includes("boot-log"));
+  const hasFailedToJoin =
+    can("get_boot_log") &&
+    pool.conditions?.some(({ reason, message }) => reason === "MachineFailed" && message.includes("boot-log"));
   const hasActions = can("replace_machine") && pool.state !== "deleting";
   const menu = ({ id, name, state }: Machine) => {
-    const actions: MachineAction[] = state === "joined" || state === "running" ? ["reboot", "replace", "remove"] : ["replace", "remove"];
-    const entries = actions.map((action) => ({ text: capitalized(action), onSelect: () => setAsked({ action, machine: name }) }));
-    if (id && can("get_boot_log")) entries.unshift({ text: "Show boot log", onSelect: () => setBootLog({ machine: name }) });
-    return state !== "deleting" && <DropMenu trigger={<Button variant="quiet" icon="more" aria-label={`Actions for ${name}`} />} entries={entries} />;
+    const actions: MachineAction[] =
+      state === "joined" || state === "running" ? ["reboot", "replace", "remove"] : ["replace", "remove"];
+    const entries = actions.map((action) => ({
+      text: capitalized(action),
+      onSelect: () => setAsked({ action, machine: name }),
+    }));
+    if (id && can("get_boot_log"))
+      entries.unshift({ text: "Show boot log", onSelect: () => setBootLog({ machine: name }) });
+    return (
+      state !== "deleting" && (
+        <DropMenu
+          trigger={<Button variant="quiet" icon="more" aria-label={`Actions for ${name}`} />}
+          entries={entries}
+        />
+      )
+    );
   };
   return (
-    <Card title="Machines" description={readiness(pool)} actions={hasFailedToJoin && <Button onClick={() => setBootLog({})}>Boot log of the failed machine</Button>}>
+    <Card
+      title="Machines"
+      description={readiness(pool)}
+      actions={hasFailedToJoin && <Button onClick={() => setBootLog({})}>Boot log of the failed machine</Button>}
+    >
       {pool.machines.length > 0 && (
         <Table label="Machines" head={["Name", "State", "Type", "Zone", "Address", "Age", ...(hasActions ? [""] : [])]}>
           {pool.machines.map((machine) => (
             <tr key={machine.name}>
-              <th scope="row">{machine.state === "joined" && can("proxy") ? <Link {...links.object("nodes", machine)}>{machine.name}</Link> : machine.name}</th>
+              <th scope="row">
+                {machine.state === "joined" && can("proxy") ? (
+                  <Link {...links.object("nodes", machine)}>{machine.name}</Link>
+                ) : (
+                  machine.name
+                )}
+              </th>
               <td>
                 <StateBadge state={machine.state} /> {machine.outdated && <Badge tone="idle">to be replaced</Badge>}
                 {machine.message && <div className="hint">{machine.message}</div>}
@@ -118,10 +167,19 @@ function Machines({ pool, path }: { pool: NodePool; path: string }) {
           title={`${capitalized(asked.action)} the machine ${asked.machine}?`}
           confirm={capitalized(asked.action)}
           onClose={() => setAsked(undefined)}
-          review={() => calls.dryRun(org, cluster.id, `${asked.action}_machine`, { node_pool: pool.id, machine: asked.machine })}
-          onConfirm={async () => liveOf(org).put({ type: "operation", value: await calls.actOnMachine(org, cluster.id, pool.id, asked.machine, asked.action) })}
+          review={() =>
+            calls.dryRun(org, cluster.id, `${asked.action}_machine`, { node_pool: pool.id, machine: asked.machine })
+          }
+          onConfirm={async () =>
+            liveOf(org).put({
+              type: "operation",
+              value: await calls.actOnMachine(org, cluster.id, pool.id, asked.machine, asked.action),
+            })
+          }
         >
-          {asked.action === "remove" && !pool.config?.autoscaling && `The pool's size goes from ${pool.size} to ${Math.max(pool.size - 1, 0)}.`}
+          {asked.action === "remove" &&
+            !pool.config?.autoscaling &&
+            `The pool's size goes from ${pool.size} to ${Math.max(pool.size - 1, 0)}.`}
         </ConfirmDialog>
       )}
     </Card>
@@ -140,7 +198,11 @@ function DeletePool({ pool }: { pool: NodePool }) {
   return (
     <ConfirmDialog
       title={`Delete the node pool ${pool.name}?`}
-      trigger={<Button variant="danger" icon="trash">Delete pool</Button>}
+      trigger={
+        <Button variant="danger" icon="trash">
+          Delete pool
+        </Button>
+      }
       confirm="Delete"
       review={() => calls.dryRun(org, cluster.id, "delete_node_pool", { node_pool: pool.id })}
       onConfirm={remove}

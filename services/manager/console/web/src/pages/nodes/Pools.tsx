@@ -27,7 +27,9 @@ export default function Pools() {
   const change = usePoolChange();
   const pools = poolsOf(useLive(org), cluster);
   const editable = can("update_node_pool");
-  const heading = <Heading title="Node pools" actions={can("create_node_pool") && <CreatePool isFirst={pools.length === 0} />} />;
+  const heading = (
+    <Heading title="Node pools" actions={can("create_node_pool") && <CreatePool isFirst={pools.length === 0} />} />
+  );
   if (pools.length === 0) {
     return (
       <>
@@ -56,7 +58,8 @@ export default function Pools() {
             </td>
             <td>{readiness(pool)}</td>
             <td>
-              {pool.machine_type || types.find((type) => type.default && type.provider === pool.provider)?.name} <span className="quiet-text">on {pool.provider}</span>
+              {pool.machine_type || types.find((type) => type.default && type.provider === pool.provider)?.name}{" "}
+              <span className="quiet-text">on {pool.provider}</span>
             </td>
             <td>
               <Age of={pool.created_at} />
@@ -66,7 +69,11 @@ export default function Pools() {
                 {pool.state !== "deleting" && (
                   <EditDialog
                     title={`Scale ${pool.name}`}
-                    trigger={<Button variant="quiet" icon="resize" aria-label={`Scale ${pool.name}`}>Scale</Button>}
+                    trigger={
+                      <Button variant="quiet" icon="resize" aria-label={`Scale ${pool.name}`}>
+                        Scale
+                      </Button>
+                    }
                     fields={sizeFields(defaults, machineCount(pool))}
                     {...change(pool)}
                   />
@@ -88,7 +95,14 @@ function CreatePool({ isFirst }: { isFirst: boolean }) {
   const providers = plainOptions(defaults.providers.map(({ name }) => name));
   const fields = (draft: Partial<CreateNodePool>): FieldSpec[] => [
     nameField,
-    { name: "provider", label: "Cloud provider", type: "choice", options: providers, default: usualProvider, when: () => providers.length > 1 },
+    {
+      name: "provider",
+      label: "Cloud provider",
+      type: "choice",
+      options: providers,
+      default: usualProvider,
+      when: () => providers.length > 1,
+    },
     machineTypeField(types.filter((type) => type.provider === (draft.provider ?? usualProvider))),
     ...sizeFields(defaults, draft.size ?? 0),
   ];
@@ -99,7 +113,11 @@ function CreatePool({ isFirst }: { isFirst: boolean }) {
   return (
     <EditDialog<Partial<CreateNodePool>>
       title="Create a node pool"
-      trigger={<Button variant="primary" icon="plus">Create node pool</Button>}
+      trigger={
+        <Button variant="primary" icon="plus">
+          Create node pool
+        </Button>
+      }
       submit="Create"
       fields={fields}
       object={isFirst ? { name: "workers", size: 2 } : { size: 2 }}

@@ -12,6 +12,7 @@ export function usePoolChange() {
     // The size of an autoscaled pool means nothing. When autoscaling ends, the pool keeps its machines.
     object: { ...pool, size: machineCount(pool) },
     review: (patch: Json) => calls.dryRun(org, cluster.id, "update_node_pool", { node_pool: pool.id, patch }),
-    onSave: async (patch: Json) => liveOf(org).put({ type: "nodepool", value: await calls.changeNodePool(org, cluster.id, pool.id, patch) }),
+    onSave: async (patch: Json) =>
+      liveOf(org).put({ type: "nodepool", value: await calls.changeNodePool(org, cluster.id, pool.id, patch) }),
   });
 }

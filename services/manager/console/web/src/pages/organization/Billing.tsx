@@ -19,7 +19,10 @@ function monthsSince(first: string) {
   const date = new Date();
   date.setUTCDate(1);
   do {
-    months.push({ value: date.toISOString().slice(0, 7), text: date.toLocaleDateString(undefined, { month: "long", year: "numeric", timeZone: "UTC" }) });
+    months.push({
+      value: date.toISOString().slice(0, 7),
+      text: date.toLocaleDateString(undefined, { month: "long", year: "numeric", timeZone: "UTC" }),
+    });
     date.setUTCMonth(date.getUTCMonth() - 1);
   } while (date.toISOString().slice(0, 7) >= first.slice(0, 7));
   return months;
@@ -27,14 +30,18 @@ function monthsSince(first: string) {
 
 export default function Billing({ path }: { path: string }) {
   const { org } = useRights();
-  const created = useQuery({ queryKey: ["organization", org], queryFn: () => calls.organization(org) }).data?.created_at;
+  const created = useQuery({ queryKey: ["organization", org], queryFn: () => calls.organization(org) }).data
+    ?.created_at;
   const months = monthsSince(created ?? new Date().toISOString());
   const [chosen, choose] = useSearchParam("month");
   const month = /^\d{4}-\d\d$/.test(chosen) ? chosen : (months[0]?.value ?? "");
   const url = `${path}/statements/${month}`;
   return (
     <>
-      <Heading title="Bill" actions={<SelectField compact label="Month" options={months} value={month} onChange={choose} />} />
+      <Heading
+        title="Bill"
+        actions={<SelectField compact label="Month" options={months} value={month} onChange={choose} />}
+      />
       <Loaded query={useResource<BillingStatement>(url)} label="the bill">
         {(statement) => (
           <>
@@ -102,9 +109,14 @@ function Items({ url, statement: { currency, clusters = [], lines } }: { url: st
                   <td className="wrap">{description}</td>
                   <td className="number-cell">{formatMoney(amount, currency)}</td>
                   <td className="number-cell">
-                    {usage > 0 && usage < 0.005 ? "< 0.01" : usage.toLocaleString(undefined, { maximumFractionDigits: 2 })} {unit}
+                    {usage > 0 && usage < 0.005
+                      ? "< 0.01"
+                      : usage.toLocaleString(undefined, { maximumFractionDigits: 2 })}{" "}
+                    {unit}
                   </td>
-                  <td className="number-cell">{unit_price === 0 ? "Free" : `${formatPrice(unit_price, currency)} per ${unit.replace(/s$/, "")}`}</td>
+                  <td className="number-cell">
+                    {unit_price === 0 ? "Free" : `${formatPrice(unit_price, currency)} per ${unit.replace(/s$/, "")}`}
+                  </td>
                 </tr>
               ))}
           </Fragment>

@@ -27,9 +27,13 @@ export function BillingCharts({ url, statement }: { url: string; statement: Bill
   const query = useQuery({
     queryKey: ["resource", url, "days"],
     queryFn: async ({ signal }) => {
-      const parameters = statement.lines.length <= MAX_LINES_FOR_HOURLY ? ["hourly=true"] : Array.from({ length: pastDays }, (_, day) => `day=${day + 1}`);
+      const parameters =
+        statement.lines.length <= MAX_LINES_FOR_HOURLY
+          ? ["hourly=true"]
+          : Array.from({ length: pastDays }, (_, day) => `day=${day + 1}`);
       const pages = [];
-      for (const parameter of parameters) pages.push((await request<BillingStatement>(`${url}?${parameter}`, { signal })).lines);
+      for (const parameter of parameters)
+        pages.push((await request<BillingStatement>(`${url}?${parameter}`, { signal })).lines);
       return pages.flat();
     },
     refetchOnWindowFocus: false,
@@ -49,12 +53,24 @@ export function BillingCharts({ url, statement }: { url: string; statement: Bill
     <Loaded query={query} label="the charts">
       {(lines) => (
         <div className="grid">
-          <Chart bars title={`Cost per day (${statement.currency})`} times={times} format={compact} series={[{ label: "Cost", values: perDay(lines, (line) => line.amount) }]} />
+          <Chart
+            bars
+            title={`Cost per day (${statement.currency})`}
+            times={times}
+            format={compact}
+            series={[{ label: "Cost", values: perDay(lines, (line) => line.amount) }]}
+          />
           <Chart
             title="Usage per day (hours)"
             times={times}
             format={compact}
-            series={meters.map(([label, meter]) => ({ label, values: perDay(lines.filter((line) => line.meter === meter), (line) => line.quantity / 3600) }))}
+            series={meters.map(([label, meter]) => ({
+              label,
+              values: perDay(
+                lines.filter((line) => line.meter === meter),
+                (line) => line.quantity / 3600,
+              ),
+            }))}
           />
         </div>
       )}

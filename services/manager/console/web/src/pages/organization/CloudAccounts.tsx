@@ -18,7 +18,9 @@ export default function CloudAccounts({ path }: { path: string }) {
   const [problems, setProblems] = useState<string[]>();
   const check = async ({ name }: CloudAccount) => {
     setChecking(name);
-    const result = await request<CloudAccountCheck>(`${path}/cloud-accounts/${name}/check`, { method: "POST" }).finally(() => setChecking(undefined));
+    const result = await request<CloudAccountCheck>(`${path}/cloud-accounts/${name}/check`, { method: "POST" }).finally(
+      () => setChecking(undefined),
+    );
     setProblems([...result.missing_permissions.map((action) => `${action} is missing`), ...result.problems]);
   };
   const setup = useResource<CloudAccountSetup>(`${path}/cloud-account-setup`);
@@ -26,7 +28,11 @@ export default function CloudAccounts({ path }: { path: string }) {
   const takesOnlyCredentials = setups.length > 0 && setups.every(({ credential_kind }) => credential_kind !== "role");
   return (
     <div className="settings">
-      {problems && <Note tone={problems.length > 0 ? "bad" : "good"}>{problems.join("; ") || "The account has passed its check."}</Note>}
+      {problems && (
+        <Note tone={problems.length > 0 ? "bad" : "good"}>
+          {problems.join("; ") || "The account has passed its check."}
+        </Note>
+      )}
       <ResourceTable<CloudAccount>
         title="Cloud accounts"
         noun="cloud account"
@@ -35,15 +41,27 @@ export default function CloudAccounts({ path }: { path: string }) {
         id={(account) => account.name}
         columns={[
           ["Provider", (account) => account.name],
-          ["Account", ({ role_arn, project_id }) => role_arn ?? (project_id ? `Project ${project_id}` : "The operator's account")],
+          [
+            "Account",
+            ({ role_arn, project_id }) => role_arn ?? (project_id ? `Project ${project_id}` : "The operator's account"),
+          ],
           ["Subnets", (account) => account.subnet_ids?.join(", ") || "Created for you"],
         ]}
         fields={cloudAccountFields(providers, setups)}
         editable
-        allowed={{ create: can("create_cloud_account"), update: can("update_cloud_account"), delete: can("delete_cloud_account") }}
+        allowed={{
+          create: can("create_cloud_account"),
+          update: can("update_cloud_account"),
+          delete: can("delete_cloud_account"),
+        }}
         deletion="New resources are created in the operator's account again."
         actions={(account) => (
-          <Button variant="quiet" icon="check" busy={checking === account.name} onClick={() => void check(account).catch(showErrorToast)}>
+          <Button
+            variant="quiet"
+            icon="check"
+            busy={checking === account.name}
+            onClick={() => void check(account).catch(showErrorToast)}
+          >
             Check
           </Button>
         )}

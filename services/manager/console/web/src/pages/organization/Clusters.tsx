@@ -15,10 +15,16 @@ import { toneOf } from "../../ui/tone";
 import { formatTime } from "../../ui/units";
 import { machineCount } from "../nodes/poolSize";
 
-const labelText = (cluster: Cluster) => Object.entries(cluster.labels ?? {}).map(([key, value]) => `${key}=${value}`).join(", ");
+const labelText = (cluster: Cluster) =>
+  Object.entries(cluster.labels ?? {})
+    .map(([key, value]) => `${key}=${value}`)
+    .join(", ");
 const activityOf = (cluster: Cluster) => (cluster.hibernation ? "hibernated" : (cluster.activity ?? "unknown"));
 const STATES = ["creating", "ready", "deleting", "active", "idle", "hibernated"];
-const choices = (values: readonly string[]) => [{ value: "", text: "All" }, ...values.map((value) => ({ value, text: value }))];
+const choices = (values: readonly string[]) => [
+  { value: "", text: "All" },
+  ...values.map((value) => ({ value, text: value })),
+];
 
 export default function Clusters() {
   const { org, can } = useRights();
@@ -28,7 +34,10 @@ export default function Clusters() {
   const [version, setVersion] = useSearchParam("version");
   const versions = useMemo(() => [...new Set(clusters.map((one) => one.kubernetes_version))].sort(), [clusters]);
   const rows = useMemo(
-    () => clusters.filter((one) => ["", one.state, activityOf(one)].includes(state) && ["", one.kubernetes_version].includes(version)),
+    () =>
+      clusters.filter(
+        (one) => ["", one.state, activityOf(one)].includes(state) && ["", one.kubernetes_version].includes(version),
+      ),
     [clusters, state, version],
   );
   const columns = useMemo(
@@ -43,13 +52,23 @@ export default function Clusters() {
           </Link>
         ),
       },
-      { title: "State", width: 13, value: (one) => one.state, cell: (one) => <ClusterState cluster={one} operation={operationsOf(live, one)[0]} /> },
+      {
+        title: "State",
+        width: 13,
+        value: (one) => one.state,
+        cell: (one) => <ClusterState cluster={one} operation={operationsOf(live, one)[0]} />,
+      },
       { title: "Activity", width: 7, value: activityOf },
       { title: "Version", width: 7, value: (one) => one.kubernetes_version },
       { title: "Replicas", width: 6, value: (one) => one.replicas ?? 1 },
       { title: "Node pools", value: (one) => poolsOf(live, one).length, cell: (one) => pools(poolsOf(live, one)) },
       { title: "Labels", width: 11, value: labelText },
-      { title: "Age", width: 5, value: (one) => -Date.parse(one.created_at), cell: (one) => <Age of={one.created_at} /> },
+      {
+        title: "Age",
+        width: 5,
+        value: (one) => -Date.parse(one.created_at),
+        cell: (one) => <Age of={one.created_at} />,
+      },
     ],
     [org, live],
   );

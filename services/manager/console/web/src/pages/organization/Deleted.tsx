@@ -22,14 +22,31 @@ export default function Deleted() {
   const deletions = [...operations.values()].filter((one) => one.kind === "cluster.delete").map((one) => one.state);
   const version = `${clusters.size} ${deletions.join()}`;
   const options = { placeholderData: keepPreviousData, staleTime: 0 };
-  const retained = useQuery({ queryKey: ["deleted-clusters", org, version], queryFn: () => calls.deletedClusters(org), ...options });
-  const recoverable = useQuery({ queryKey: ["recoverable-clusters", org, version], queryFn: () => calls.recoverableClusters(org), ...options }).data;
-  const mayRecover = ({ id }: Cluster) => can("recover_cluster") && (recoverable?.some((one) => one.id === id) ?? false);
+  const retained = useQuery({
+    queryKey: ["deleted-clusters", org, version],
+    queryFn: () => calls.deletedClusters(org),
+    ...options,
+  });
+  const recoverable = useQuery({
+    queryKey: ["recoverable-clusters", org, version],
+    queryFn: () => calls.recoverableClusters(org),
+    ...options,
+  }).data;
+  const mayRecover = ({ id }: Cluster) =>
+    can("recover_cluster") && (recoverable?.some((one) => one.id === id) ?? false);
   const receipts = useQuery({ queryKey: ["receipts", org, version], queryFn: () => calls.receipts(org), ...options });
   return (
     <div className="stack">
       <Loaded query={retained} label="deleted clusters">
-        {(items) => (items.length > 0 ? <Recoverable clusters={items} mayRecover={mayRecover} /> : <Empty title="No cluster can be recovered">A deleted cluster stays here until the fleet's retention period ends.</Empty>)}
+        {(items) =>
+          items.length > 0 ? (
+            <Recoverable clusters={items} mayRecover={mayRecover} />
+          ) : (
+            <Empty title="No cluster can be recovered">
+              A deleted cluster stays here until the fleet's retention period ends.
+            </Empty>
+          )
+        }
       </Loaded>
       {can("list_retained_volumes") && <RetainedVolumes org={org} version={version} />}
       <Loaded query={receipts} label="receipts">
@@ -39,15 +56,27 @@ export default function Deleted() {
   );
 }
 
-function Recoverable({ clusters, mayRecover }: { clusters: readonly Cluster[]; mayRecover: (cluster: Cluster) => boolean }) {
+function Recoverable({
+  clusters,
+  mayRecover,
+}: {
+  clusters: readonly Cluster[];
+  mayRecover: (cluster: Cluster) => boolean;
+}) {
   const { org, can } = useRights();
   const navigate = useNavigate();
   const recover = ({ id, name }: Cluster) => (
     <EditDialog
       title={`Recover the cluster ${name}`}
-      trigger={<Button variant="quiet" icon="undo" aria-label={`Recover ${name}`}>Recover</Button>}
+      trigger={
+        <Button variant="quiet" icon="undo" aria-label={`Recover ${name}`}>
+          Recover
+        </Button>
+      }
       submit="Recover"
-      fields={[{ ...nameField, hint: "Existing kubeconfigs work again. Node pools and load balancers are created again." }]}
+      fields={[
+        { ...nameField, hint: "Existing kubeconfigs work again. Node pools and load balancers are created again." },
+      ]}
       object={{ name }}
       onSave={async (_, edited) => {
         liveOf(org).put({ type: "cluster", value: await calls.recoverCluster(org, id, edited.name) });
@@ -58,12 +87,17 @@ function Recoverable({ clusters, mayRecover }: { clusters: readonly Cluster[]; m
   const purge = ({ id, name }: Cluster) => (
     <ConfirmDialog
       title={`Purge the cluster ${name}?`}
-      trigger={<Button variant="quiet" icon="trash" aria-label={`Purge ${name}`}>Purge</Button>}
+      trigger={
+        <Button variant="quiet" icon="trash" aria-label={`Purge ${name}`}>
+          Purge
+        </Button>
+      }
       confirm="Purge permanently"
       typed={name}
       onConfirm={async () => void (await calls.purgeCluster(org, id))}
     >
-      All objects, secrets, keys and backups of this cluster are destroyed, and so are its cloud volumes, unless their policy is Retain. This cannot be undone.
+      All objects, secrets, keys and backups of this cluster are destroyed, and so are its cloud volumes, unless their
+      policy is Retain. This cannot be undone.
     </ConfirmDialog>
   );
   return (
@@ -96,7 +130,13 @@ function Purged({ receipts }: { receipts: readonly Receipt[] }) {
             <td>{formatTime(receipt.deleted_at)}</td>
             <td className="message">{describeResources(receipt.resources)}</td>
             <td className="row-actions">
-              <Button variant="quiet" icon="download" onClick={() => download(`${receipt.name}-receipt.json`, `${JSON.stringify(receipt, null, 2)}\n`, "application/json")}>
+              <Button
+                variant="quiet"
+                icon="download"
+                onClick={() =>
+                  download(`${receipt.name}-receipt.json`, `${JSON.stringify(receipt, null, 2)}\n`, "application/json")
+                }
+              >
                 Receipt
               </Button>
             </td>

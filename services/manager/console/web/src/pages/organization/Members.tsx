@@ -16,18 +16,26 @@ import { roleField, ROLES } from "../commonFields";
 import { refreshResources, useResources } from "../Resource";
 import { InvitationNote } from "./InvitationNote";
 
-const fields: readonly FieldSpec[] = [{ name: "email", label: "Email", rules: { type: "email" }, required: true }, roleField];
+const fields: readonly FieldSpec[] = [
+  { name: "email", label: "Email", rules: { type: "email" }, required: true },
+  roleField,
+];
 
 export default function Members({ path }: { path: string }) {
   const { org, can } = useRights();
   const members = useResources<Member>(`${path}/members`);
   const [invited, setInvited] = useState<Member>();
   const [filter, setFilter] = useState("");
-  const matches = ({ user, role }: Member) => `${user.name} ${user.email} ${role}`.toLowerCase().includes(filter.trim().toLowerCase());
+  const matches = ({ user, role }: Member) =>
+    `${user.name} ${user.email} ${role}`.toLowerCase().includes(filter.trim().toLowerCase());
   const invite = (
     <EditDialog<{ email: string; role: Role }>
       title={`Invite someone to ${org}`}
-      trigger={<Button variant="primary" icon="plus">Invite</Button>}
+      trigger={
+        <Button variant="primary" icon="plus">
+          Invite
+        </Button>
+      }
       submit="Invite"
       fields={fields}
       object={{ email: "", role: "developer" }}
@@ -44,7 +52,13 @@ export default function Members({ path }: { path: string }) {
       <Heading title="Members" actions={can("create_member") && invite} />
       {invited && <InvitationNote of={invited} />}
       <div className="toolbar">
-        <input type="search" aria-label="Filter members" placeholder="Filter by name, email or role" value={filter} onChange={(event) => setFilter(event.target.value)} />
+        <input
+          type="search"
+          aria-label="Filter members"
+          placeholder="Filter by name, email or role"
+          value={filter}
+          onChange={(event) => setFilter(event.target.value)}
+        />
       </div>
       <Loaded query={members} label="members">
         {(all) =>
@@ -55,7 +69,9 @@ export default function Members({ path }: { path: string }) {
               ))}
             </Table>
           ) : (
-            <Empty title={filter ? "No member matches the filter" : "No members yet"}>{filter ? "Change or clear the filter." : "Invite the first one."}</Empty>
+            <Empty title={filter ? "No member matches the filter" : "No members yet"}>
+              {filter ? "Change or clear the filter." : "Invite the first one."}
+            </Empty>
           )
         }
       </Loaded>
@@ -67,7 +83,9 @@ function MemberRow({ member: { user, role, invited, second_factor, created_at } 
   const { org, can } = useRights();
   const isMe = useIdentity().user?.id === user.id;
   const change = async (next: string) => {
-    await calls.changeMember(org, user.id, next as Role).then(() => showToast("Role changed", `${user.email} now has the ${next} role.`), showErrorToast);
+    await calls
+      .changeMember(org, user.id, next as Role)
+      .then(() => showToast("Role changed", `${user.email} now has the ${next} role.`), showErrorToast);
     await refreshResources();
   };
   const remove = async () => {
@@ -77,19 +95,39 @@ function MemberRow({ member: { user, role, invited, second_factor, created_at } 
   return (
     <tr>
       <th scope="row">
-        {user.name || <span className="quiet-text">No name yet</span>} {isMe && <span className="quiet-text">(you)</span>} {invited && <Badge tone="busy">invited</Badge>}
+        {user.name || <span className="quiet-text">No name yet</span>}{" "}
+        {isMe && <span className="quiet-text">(you)</span>} {invited && <Badge tone="busy">invited</Badge>}
         {second_factor && <Badge tone="good">second factor</Badge>}
       </th>
       <td>{user.email}</td>
       <td>
-        {can("update_member") ? <SelectField hideLabel label={`Role of ${user.email}`} options={ROLES} value={role} onChange={(next) => void change(next)} /> : capitalized(role)}
+        {can("update_member") ? (
+          <SelectField
+            hideLabel
+            label={`Role of ${user.email}`}
+            options={ROLES}
+            value={role}
+            onChange={(next) => void change(next)}
+          />
+        ) : (
+          capitalized(role)
+        )}
       </td>
       <td>
         <Age of={created_at} />
       </td>
       <td className="row-actions">
         {can("delete_member") && (
-          <ConfirmDialog title={`Remove ${user.email}?`} trigger={<Button variant="quiet" icon="trash" aria-label={`Remove ${user.email}`}>Remove</Button>} confirm="Remove" onConfirm={remove}>
+          <ConfirmDialog
+            title={`Remove ${user.email}?`}
+            trigger={
+              <Button variant="quiet" icon="trash" aria-label={`Remove ${user.email}`}>
+                Remove
+              </Button>
+            }
+            confirm="Remove"
+            onConfirm={remove}
+          >
             The member loses access to this organization immediately. Their kubeconfigs and API tokens stop working.
           </ConfirmDialog>
         )}

@@ -20,7 +20,14 @@ import "../clusters.css";
 import { labelsField, NAME_RULES, nameField } from "../commonFields";
 import { useDefaults, useMachineTypes, useVersions } from "../defaults";
 import { MAX_POOL_SIZE, machineTypeField } from "../nodes/poolFields";
-import { addressFields, isolationField, networkComponentFields, protectionField, replicasField, tokenAlgorithmField } from "../settings/clusterFields";
+import {
+  addressFields,
+  isolationField,
+  networkComponentFields,
+  protectionField,
+  replicasField,
+  tokenAlgorithmField,
+} from "../settings/clusterFields";
 import { cliEquivalent, type ClusterDraft, terraformEquivalent } from "./equivalents";
 
 /** A cluster that takes longer to start waits for something, such as a dedicated cell. */
@@ -31,7 +38,10 @@ type FormState = Partial<CreateCluster> & { pool?: CreateNodePool };
 
 function draftOf(state: FormState): ClusterDraft {
   const { pool, labels, ...cluster } = withoutUnset(state);
-  return { cluster: { name: "", ...cluster, ...(Object.keys(labels ?? {}).length > 0 && { labels }) } as CreateCluster, pool };
+  return {
+    cluster: { name: "", ...cluster, ...(Object.keys(labels ?? {}).length > 0 && { labels }) } as CreateCluster,
+    pool,
+  };
 }
 
 async function createFirstPool(org: string, created: Cluster, pool: CreateNodePool): Promise<void> {
@@ -43,7 +53,13 @@ async function createFirstPool(org: string, created: Cluster, pool: CreateNodePo
   liveOf(org).put({ type: "nodepool", value: await calls.createNodePool(org, created.id, pool) });
 }
 
-const advancedFields = [...addressFields, tokenAlgorithmField, ...networkComponentFields, isolationField, protectionField];
+const advancedFields = [
+  ...addressFields,
+  tokenAlgorithmField,
+  ...networkComponentFields,
+  isolationField,
+  protectionField,
+];
 
 export default function NewCluster() {
   const { org } = useRights();
@@ -57,7 +73,13 @@ export default function NewCluster() {
     if (draft.pool) {
       await createFirstPool(org, cluster, draft.pool).catch((thrown: unknown) => {
         const { status, detail } = asApiError(thrown);
-        showErrorToast(new ApiError(status, "The cluster was created without its node pool", `Add one under Nodes. The reason: ${detail}`));
+        showErrorToast(
+          new ApiError(
+            status,
+            "The cluster was created without its node pool",
+            `Add one under Nodes. The reason: ${detail}`,
+          ),
+        );
       });
     }
     await navigate({ to: "/o/$org/clusters/$cluster", params: { org, cluster: cluster.name } });
@@ -70,13 +92,32 @@ export default function NewCluster() {
   const hasPool = ({ pool }: FormState) => pool !== undefined;
   const clusterFields: FieldSpec[] = [
     { ...nameField, hint: `${NAME_RULES.title} It can be changed later.` },
-    { name: "kubernetes_version", label: "Kubernetes version", type: "choice", options: plainOptions(versions.map(({ version }) => version)), default: versions.find((one) => one.default)?.version },
+    {
+      name: "kubernetes_version",
+      label: "Kubernetes version",
+      type: "choice",
+      options: plainOptions(versions.map(({ version }) => version)),
+      default: versions.find((one) => one.default)?.version,
+    },
     { ...replicasField, empty: "3, if the fleet allows it" },
-    { name: "provider", label: "Cloud provider", type: "choice", options: plainOptions(providers.map(({ name }) => name)), default: usualProvider, when: () => providers.length > 1 },
+    {
+      name: "provider",
+      label: "Cloud provider",
+      type: "choice",
+      options: plainOptions(providers.map(({ name }) => name)),
+      default: usualProvider,
+      when: () => providers.length > 1,
+    },
     labelsField,
   ];
   const poolFields: FieldSpec[] = [
-    { name: "pool", label: "Create a node pool", type: "switch", on: { name: "workers", size: 2 }, hint: "Apps need at least one node. You can also add one later, or join your own machines." },
+    {
+      name: "pool",
+      label: "Create a node pool",
+      type: "switch",
+      on: { name: "workers", size: 2 },
+      hint: "Apps need at least one node. You can also add one later, or join your own machines.",
+    },
     { ...nameField, name: "pool.name", label: "Pool name", hint: undefined, when: hasPool },
     { name: "pool.size", label: "Machines", type: "number", max: MAX_POOL_SIZE, required: true, when: hasPool },
     { ...machineTypeField(types, "pool.machine_type"), when: hasPool },
@@ -133,8 +174,12 @@ function Price({ org, pool }: { org: string; pool: CreateNodePool | undefined })
             <div className="stat-value" role="status">
               {formatMoney(total, currency)} a month
             </div>
-            <Definitions rows={lines.map(({ description = "", amount }) => [description, formatMoney(amount, currency)])} />
-            <p className="hint">For 730 active hours at the current prices, without load balancers, volumes and backups.</p>
+            <Definitions
+              rows={lines.map(({ description = "", amount }) => [description, formatMoney(amount, currency)])}
+            />
+            <p className="hint">
+              For 730 active hours at the current prices, without load balancers, volumes and backups.
+            </p>
           </>
         )}
       </Loaded>
@@ -146,8 +191,15 @@ function Equivalents({ org, draft }: { org: string; draft: ClusterDraft }) {
   const [tool, setTool] = useState("CLI");
   const named = { ...draft, cluster: { ...draft.cluster, name: draft.cluster.name || "my-cluster" } };
   return (
-    <Card title="The same as code" actions={<Segmented label="Tool" options={["CLI", "Terraform"]} value={tool} onChange={setTool} />}>
-      {tool === "CLI" ? <CopyBlock label="the CLI commands" text={cliEquivalent(org, named)} /> : <CopyBlock label="the Terraform configuration" text={terraformEquivalent(org, named)} />}
+    <Card
+      title="The same as code"
+      actions={<Segmented label="Tool" options={["CLI", "Terraform"]} value={tool} onChange={setTool} />}
+    >
+      {tool === "CLI" ? (
+        <CopyBlock label="the CLI commands" text={cliEquivalent(org, named)} />
+      ) : (
+        <CopyBlock label="the Terraform configuration" text={terraformEquivalent(org, named)} />
+      )}
     </Card>
   );
 }

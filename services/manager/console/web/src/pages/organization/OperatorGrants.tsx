@@ -26,9 +26,22 @@ export default function OperatorGrants({ path }: { path: string }) {
   const operator = can("create_operator_grant");
   const clusters = plainOptions(byName(useLive(org).shown.clusters).map(({ name }) => name));
   const fields: FieldSpec[] = [
-    { name: "cluster", label: "Cluster", type: "search", options: clusters, empty: "The whole organization", hint: "The whole organization includes its members and tokens." },
+    {
+      name: "cluster",
+      label: "Cluster",
+      type: "search",
+      options: clusters,
+      empty: "The whole organization",
+      hint: "The whole organization includes its members and tokens.",
+    },
     { name: "reason", label: "Reason", hint: "The organization's members see this.", required: true },
-    { name: "expires_in_seconds", label: "Expires after", type: "duration", presets: [15 * MINUTE, 4 * HOUR, 12 * HOUR], default: HOUR },
+    {
+      name: "expires_in_seconds",
+      label: "Expires after",
+      type: "duration",
+      presets: [15 * MINUTE, 4 * HOUR, 12 * HOUR],
+      default: HOUR,
+    },
   ];
   const decide = async (grant: OperatorGrant, action: "approve" | "revoke") => {
     await request(`${path}/operator-grants/${grant.id}/${action}`, { method: "POST" });
@@ -60,8 +73,8 @@ export default function OperatorGrants({ path }: { path: string }) {
                 confirm="Approve"
                 onConfirm={() => decide(grant, "approve")}
               >
-                The operator can read and change everything in {grant.cluster ? `the cluster ${grant.cluster}` : "all clusters"} until{" "}
-                {formatTime(grant.expires_at)}.
+                The operator can read and change everything in{" "}
+                {grant.cluster ? `the cluster ${grant.cluster}` : "all clusters"} until {formatTime(grant.expires_at)}.
               </ConfirmDialog>
             )}
             <ConfirmDialog
@@ -70,7 +83,9 @@ export default function OperatorGrants({ path }: { path: string }) {
               confirm="Revoke"
               onConfirm={() => decide(grant, "revoke")}
             >
-              {grant.pending ? "The grant can no longer be approved." : "The operator's credentials for this organization's clusters stop working."}
+              {grant.pending
+                ? "The grant can no longer be approved."
+                : "The operator's credentials for this organization's clusters stop working."}
             </ConfirmDialog>
           </>
         )

@@ -15,21 +15,50 @@ export default function Quotas({ path }: { path: string }) {
   const subscription = useResource<Subscription>(`${path}/subscription`).data;
   const plans = useResources<BillingPlan>(editable ? "/fleet/plans" : undefined).data ?? [];
   const fields: FieldSpec[] = [
-    { name: "plan", label: "Plan", type: "choice", options: plainOptions(["unlimited", "sign-up", ...plans.map(({ name }) => name)]), required: true },
-    { name: "suspended", label: "Suspended", type: "switch", hint: "Its clusters are hibernated, and its members can only read and delete.", when: () => editable },
-    { name: "suspension_reason", label: "Reason for the suspension", hint: "The members see it.", when: ({ suspended }: Subscription) => editable && suspended === true },
+    {
+      name: "plan",
+      label: "Plan",
+      type: "choice",
+      options: plainOptions(["unlimited", "sign-up", ...plans.map(({ name }) => name)]),
+      required: true,
+    },
+    {
+      name: "suspended",
+      label: "Suspended",
+      type: "switch",
+      hint: "Its clusters are hibernated, and its members can only read and delete.",
+      when: () => editable,
+    },
+    {
+      name: "suspension_reason",
+      label: "Reason for the suspension",
+      hint: "The members see it.",
+      when: ({ suspended }: Subscription) => editable && suspended === true,
+    },
   ];
   const review = async ({ suspended }: Subscription) => ({
     needs_confirmation: suspended === true,
-    messages: ["All clusters of the organization will be hibernated. Their Kubernetes APIs refuse every request until the suspension ends."],
+    messages: [
+      "All clusters of the organization will be hibernated. Their Kubernetes APIs refuse every request until the suspension ends.",
+    ],
   });
   return (
     <div className="settings">
-      {subscription?.suspended && <Note tone="bad">This organization is suspended. {subscription.suspension_reason}</Note>}
-      <ResourceCard<Subscription> title="Plan" path={`${path}/subscription`} fields={fields} editable={editable} review={review} />
+      {subscription?.suspended && (
+        <Note tone="bad">This organization is suspended. {subscription.suspension_reason}</Note>
+      )}
+      <ResourceCard<Subscription>
+        title="Plan"
+        path={`${path}/subscription`}
+        fields={fields}
+        editable={editable}
+        review={review}
+      />
       <Card title="Limits">
         <Loaded query={useResources<OrganizationQuota>(`${path}/quotas`)} label="the limits">
-          {(quotas) => <div className="grid limits">{quotas.toSorted((a, b) => position(a) - position(b)).map(limit)}</div>}
+          {(quotas) => (
+            <div className="grid limits">{quotas.toSorted((a, b) => position(a) - position(b)).map(limit)}</div>
+          )}
         </Loaded>
       </Card>
       <Card title="Prices">
@@ -46,7 +75,8 @@ const position = (quota: OrganizationQuota) => LIMITS.findIndex(([name]) => name
 function limit(quota: OrganizationQuota) {
   const [, label = quota.name, unit = ""] = LIMITS[position(quota)] ?? [];
   const format = (value: number) => `${value.toLocaleString()} ${unit}`.trim();
-  if (quota.used != null && quota.limit) return <Gauge key={quota.name} label={label} used={quota.used} limit={quota.limit} format={format} />;
+  if (quota.used != null && quota.limit)
+    return <Gauge key={quota.name} label={label} used={quota.used} limit={quota.limit} format={format} />;
   const maximum = quota.limit == null ? "no limit" : `at most ${format(quota.limit)}`;
   return (
     <div key={quota.name} className="gauge hint">

@@ -37,13 +37,21 @@ export default function RetainedVolumes({ org, version }: { org: string; version
     await volumes.refetch();
   };
   const notice = operator && volumes.data.some((volume) => !volume.operator_may_delete_at) && (
-    <ConfirmDialog title={`Notify the admins of ${org}?`} trigger={<Button>Notify admins</Button>} confirm="Notify" onConfirm={notify}>
+    <ConfirmDialog
+      title={`Notify the admins of ${org}?`}
+      trigger={<Button>Notify admins</Button>}
+      confirm="Notify"
+      onConfirm={notify}
+    >
       They are told that you may delete these volumes in 30 days. Nothing is deleted automatically.
     </ConfirmDialog>
   );
   return (
     <Card title="Retained volumes" actions={notice}>
-      <p className="hint">These have the policy Retain and have outlived their clusters. They are billed and count toward the quota until they are deleted.</p>
+      <p className="hint">
+        These have the policy Retain and have outlived their clusters. They are billed and count toward the quota until
+        they are deleted.
+      </p>
       <Table label="Retained volumes" head={["ID", "Kind", "Size", "Cluster", "Name", "State", ""]}>
         {volumes.data.map((volume) => (
           <tr key={`${volume.provider}/${volume.id}`}>
@@ -57,7 +65,11 @@ export default function RetainedVolumes({ org, version }: { org: string; version
               {!volume.deleting && (
                 <ConfirmDialog
                   title={`Delete the ${volume.kind} ${volume.id}?`}
-                  trigger={<Button variant="quiet" icon="trash">Delete</Button>}
+                  trigger={
+                    <Button variant="quiet" icon="trash">
+                      Delete
+                    </Button>
+                  }
                   confirm="Delete permanently"
                   typed={volume.id}
                   onConfirm={() => remove(volume)}

@@ -24,14 +24,26 @@ const fields: readonly FieldSpec[] = [
     fields: [
       { name: "issuer", label: "Issuer URL", required: true, placeholder: "https://gitlab.com" },
       { name: "audience", label: "Audience", required: true },
-      { name: "claims", label: "Required claims", type: "pairs", item: "claim", keyLabel: "Name", valueLabel: "Value", required: true, hint: "A value that ends with * matches as a prefix." },
+      {
+        name: "claims",
+        label: "Required claims",
+        type: "pairs",
+        item: "claim",
+        keyLabel: "Name",
+        valueLabel: "Value",
+        required: true,
+        hint: "A value that ends with * matches as a prefix.",
+      },
       caField(),
     ],
     summary: ({ issuer }: ServiceAccountTrustRule) => issuer,
   },
 ];
 
-const tokenFields: readonly FieldSpec[] = [{ name: "description", label: "Description", required: true }, lifetimeField];
+const tokenFields: readonly FieldSpec[] = [
+  { name: "description", label: "Description", required: true },
+  lifetimeField,
+];
 
 export default function ServiceAccounts({ path }: { path: string }) {
   const { can } = useRights();
@@ -55,18 +67,33 @@ export default function ServiceAccounts({ path }: { path: string }) {
         fields={fields}
         initial={{ role: "developer" }}
         editable
-        allowed={{ create: can("create_service_account"), update: can("update_service_account"), delete: can("delete_service_account") }}
+        allowed={{
+          create: can("create_service_account"),
+          update: can("update_service_account"),
+          delete: can("delete_service_account"),
+        }}
         deletion="Its tokens and kubeconfigs stop working."
-        actions={(account) => can("create_service_account_token") && (
-          <EditDialog
-            title={`Create a token for ${account.name}`}
-            trigger={<Button variant="quiet" aria-label={`Create token for ${account.name}`}>Create token</Button>}
-            submit="Create"
-            fields={tokenFields}
-            object={{ expires_in_seconds: 90 * DAY }}
-            onSave={async (_, body) => setSecret((await request<{ secret: string }>(`${collection}/${account.name}/tokens`, { method: "POST", body })).secret)}
-          />
-        )}
+        actions={(account) =>
+          can("create_service_account_token") && (
+            <EditDialog
+              title={`Create a token for ${account.name}`}
+              trigger={
+                <Button variant="quiet" aria-label={`Create token for ${account.name}`}>
+                  Create token
+                </Button>
+              }
+              submit="Create"
+              fields={tokenFields}
+              object={{ expires_in_seconds: 90 * DAY }}
+              onSave={async (_, body) =>
+                setSecret(
+                  (await request<{ secret: string }>(`${collection}/${account.name}/tokens`, { method: "POST", body }))
+                    .secret,
+                )
+              }
+            />
+          )
+        }
       />
     </>
   );

@@ -19,15 +19,34 @@ function description({ description, created_by }: ApiToken) {
   );
 }
 
-const expiry = ({ expires_at }: ApiToken) => (!expires_at ? "Never" : Date.parse(expires_at) < Date.now() ? <Badge tone="bad">expired</Badge> : formatTime(expires_at));
+const expiry = ({ expires_at }: ApiToken) =>
+  !expires_at ? (
+    "Never"
+  ) : Date.parse(expires_at) < Date.now() ? (
+    <Badge tone="bad">expired</Badge>
+  ) : (
+    formatTime(expires_at)
+  );
 
 export default function Tokens() {
   const { org, can } = useRights();
   const clusters = byName(useLive(org).shown.clusters);
   const fields: FieldSpec[] = [
-    { name: "description", label: "Description", required: true, rules: { maxLength: 200 }, hint: "State its purpose, so that you can tell later whether it is still needed." },
+    {
+      name: "description",
+      label: "Description",
+      required: true,
+      rules: { maxLength: 200 },
+      hint: "State its purpose, so that you can tell later whether it is still needed.",
+    },
     roleField,
-    { name: "cluster", label: "Only for this cluster", type: "search", options: plainOptions(clusters.map(({ name }) => name)), empty: "All clusters" },
+    {
+      name: "cluster",
+      label: "Only for this cluster",
+      type: "search",
+      options: plainOptions(clusters.map(({ name }) => name)),
+      empty: "All clusters",
+    },
     lifetimeField,
   ];
   return (
@@ -43,7 +62,11 @@ export default function Tokens() {
       columns={[
         ["Description", description],
         ["Role", (token) => capitalized(token.role)],
-        ["Cluster", (token) => (token.cluster ? (clusters.find((one) => one.id === token.cluster)?.name ?? "A deleted cluster") : "All")],
+        [
+          "Cluster",
+          (token) =>
+            token.cluster ? (clusters.find((one) => one.id === token.cluster)?.name ?? "A deleted cluster") : "All",
+        ],
         ["Expires", expiry],
         ["Age", (token) => <Age of={token.created_at} />],
       ]}

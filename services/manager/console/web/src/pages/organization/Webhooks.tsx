@@ -24,14 +24,21 @@ const fields: readonly FieldSpec[] = [
   nameField,
   { name: "url", label: "URL", required: true, placeholder: "https://hooks.example.com/roadstead" },
   eventsField,
-  { name: "secret", label: "Signing secret", type: "secret", hint: "Leave it empty to generate one, or to keep the current one." },
+  {
+    name: "secret",
+    label: "Signing secret",
+    type: "secret",
+    hint: "Leave it empty to generate one, or to keep the current one.",
+  },
   caField(),
 ];
 
 function delivery({ delivery }: Webhook) {
   return (
     <>
-      <Badge tone={delivery?.error ? "bad" : delivery?.pending ? "busy" : "good"}>{delivery?.pending ? `${delivery.pending} waiting` : "up to date"}</Badge>
+      <Badge tone={delivery?.error ? "bad" : delivery?.pending ? "busy" : "good"}>
+        {delivery?.pending ? `${delivery.pending} waiting` : "up to date"}
+      </Badge>
       <div className="hint">{delivery?.error}</div>
     </>
   );

@@ -8,16 +8,37 @@ type Draft = Partial<CloudAccount> & { application_credential_secret?: string };
 
 /** `setups` lacks the providers that have not responded. The form offers both kinds of credential for those. */
 export function cloudAccountFields(providers: readonly string[], setups: readonly CloudProviderSetup[]): FieldSpec[] {
-  const takes = ({ name }: Draft, kind: CredentialKind) => Boolean(name) && (setups.find((setup) => setup.name === name)?.credential_kind ?? kind) === kind;
+  const takes = ({ name }: Draft, kind: CredentialKind) =>
+    Boolean(name) && (setups.find((setup) => setup.name === name)?.credential_kind ?? kind) === kind;
 
   // A field with a value stays after the provider is changed, because that value would still be sent.
   const hasRole = (draft: Draft) => takes(draft, "role") || Boolean(draft.role_arn);
-  const hasCredential = (draft: Draft) => takes(draft, "application_credential") || Boolean(draft.application_credential_id || draft.application_credential_secret);
+  const hasCredential = (draft: Draft) =>
+    takes(draft, "application_credential") ||
+    Boolean(draft.application_credential_id || draft.application_credential_secret);
   return [
     { name: "name", label: "Provider", type: "search", options: plainOptions(providers), required: true, fixed: true },
     { name: "role_arn", label: "Role ARN", when: hasRole, hint: "Without a role, the operator's account is used." },
-    { name: "application_credential_id", label: "Application credential ID", when: hasCredential, hint: "Without a credential, the operator's project is used." },
-    { name: "application_credential_secret", label: "Application credential secret", type: "secret", when: hasCredential, hint: "It is never shown again. A new ID needs its secret." },
-    { name: "subnet_ids", label: "Subnets", type: "list", item: "subnet", placeholder: "Subnet ID", hint: "Without any, a network is created." },
+    {
+      name: "application_credential_id",
+      label: "Application credential ID",
+      when: hasCredential,
+      hint: "Without a credential, the operator's project is used.",
+    },
+    {
+      name: "application_credential_secret",
+      label: "Application credential secret",
+      type: "secret",
+      when: hasCredential,
+      hint: "It is never shown again. A new ID needs its secret.",
+    },
+    {
+      name: "subnet_ids",
+      label: "Subnets",
+      type: "list",
+      item: "subnet",
+      placeholder: "Subnet ID",
+      hint: "Without any, a network is created.",
+    },
   ];
 }

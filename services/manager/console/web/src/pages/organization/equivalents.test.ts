@@ -1,10 +1,15 @@
 import { expect, test } from "vitest";
 import { cliEquivalent, type ClusterDraft, terraformEquivalent } from "./equivalents";
 
-const draft: ClusterDraft = { cluster: { name: "shop", dual_stack: true, labels: { a: "it's ${x}" } }, pool: { name: "workers", size: 2 } };
+const draft: ClusterDraft = {
+  cluster: { name: "shop", dual_stack: true, labels: { a: "it's ${x}" } },
+  pool: { name: "workers", size: 2 },
+};
 
 test("the CLI commands quote what a shell would interpret", () => {
-  expect(cliEquivalent("acme", { cluster: { name: "shop" }, pool: undefined })).toBe("roadstead cluster create shop --org acme");
+  expect(cliEquivalent("acme", { cluster: { name: "shop" }, pool: undefined })).toBe(
+    "roadstead cluster create shop --org acme",
+  );
   expect(cliEquivalent("acme", draft).replaceAll("\\\n  ", "").split("\n")).toEqual([
     "roadstead cluster create shop --org acme --dual-stack --label 'a=it'\\''s ${x}'",
     "roadstead nodepool create workers --org acme --cluster shop --size 2",

@@ -9,7 +9,8 @@ const shellWord = (text: string) => (/^[\w.,:/=@-]+$/.test(text) ? text : `'${te
 
 function command(noun: string, { name, ...fields }: { name: string } & Record<string, unknown>): string {
   const options = Object.entries(fields).flatMap(([field, value]) => {
-    if (field === "labels") return Object.entries(value as object).map(([key, text]) => `--label ${shellWord(`${key}=${text}`)}`);
+    if (field === "labels")
+      return Object.entries(value as object).map(([key, text]) => `--label ${shellWord(`${key}=${text}`)}`);
     const option = `--${field.replaceAll("_", "-")}`;
     return value === true ? option : `${option} ${shellWord(String(value))}`;
   });
@@ -17,23 +18,34 @@ function command(noun: string, { name, ...fields }: { name: string } & Record<st
 }
 
 export function cliEquivalent(org: string, { cluster, pool }: ClusterDraft): string {
-  return [command("cluster", { org, ...cluster }), ...(pool ? [command("nodepool", { org, cluster: cluster.name, ...pool })] : [])].join("\n");
+  return [
+    command("cluster", { org, ...cluster }),
+    ...(pool ? [command("nodepool", { org, cluster: cluster.name, ...pool })] : []),
+  ].join("\n");
 }
 
 function hclValue(value: unknown): string {
   // `${` and `%{` would start a template.
   if (typeof value !== "object" || value === null) return JSON.stringify(value).replace(/([$%])\{/g, "$1$1{");
-  return `{ ${Object.entries(value).map(([key, text]) => `${hclValue(key)} = ${hclValue(text)}`).join(", ")} }`;
+  return `{ ${Object.entries(value)
+    .map(([key, text]) => `${hclValue(key)} = ${hclValue(text)}`)
+    .join(", ")} }`;
 }
 
 function resource(header: string, fields: object, references: [string, string][] = []): string {
-  const rows = [...references, ...Object.entries(fields).map(([name, value]): [string, string] => [name, hclValue(value)])];
+  const rows = [
+    ...references,
+    ...Object.entries(fields).map(([name, value]): [string, string] => [name, hclValue(value)]),
+  ];
   const width = Math.max(...rows.map(([name]) => name.length));
   return [`resource ${header} {`, ...rows.map(([name, value]) => `  ${name.padEnd(width)} = ${value}`), "}"].join("\n");
 }
 
 export function terraformEquivalent(organization: string, { cluster, pool }: ClusterDraft): string {
   const blocks = [resource('"roadstead_cluster" "main"', { organization, ...cluster })];
-  if (pool) blocks.push(resource('"roadstead_node_pool" "main"', { organization, ...pool }, [["cluster", "roadstead_cluster.main.id"]]));
+  if (pool)
+    blocks.push(
+      resource('"roadstead_node_pool" "main"', { organization, ...pool }, [["cluster", "roadstead_cluster.main.id"]]),
+    );
   return blocks.join("\n\n");
 }

@@ -26,8 +26,16 @@ export const LIMITS: readonly (readonly [string, string, string?])[] = [
 ];
 
 export function priceFields(currency: string, types: readonly MachineType[]): FieldSpec[] {
-  const price = (name: string, label: string, per = "hour"): FieldSpec => ({ name, label, type: "number", decimal: true, unit: `${currency} per ${per}`, empty: "Free" });
-  const summary = ({ name, machine_hour: usual, spot_machine_hour: spot }: MachineTypePrice) => `${name}: ${formatPrice(usual, currency)} per hour${spot == null ? "" : `, or ${formatPrice(spot, currency)} as a spot machine`}`;
+  const price = (name: string, label: string, per = "hour"): FieldSpec => ({
+    name,
+    label,
+    type: "number",
+    decimal: true,
+    unit: `${currency} per ${per}`,
+    empty: "Free",
+  });
+  const summary = ({ name, machine_hour: usual, spot_machine_hour: spot }: MachineTypePrice) =>
+    `${name}: ${formatPrice(usual, currency)} per hour${spot == null ? "" : `, or ${formatPrice(spot, currency)} as a spot machine`}`;
   return [
     price("control_plane_active_hour", "Active control plane"),
     price("control_plane_idle_hour", "Idle control plane"),
@@ -39,7 +47,14 @@ export function priceFields(currency: string, types: readonly MachineType[]): Fi
       type: "rows",
       item: "machine type",
       fields: [
-        { name: "name", label: "Machine type", type: "search", options: machineTypeOptions(types), other: "Use this name", required: true },
+        {
+          name: "name",
+          label: "Machine type",
+          type: "search",
+          options: machineTypeOptions(types),
+          other: "Use this name",
+          required: true,
+        },
         { ...price("machine_hour", "On demand"), empty: undefined, required: true },
         { ...price("spot_machine_hour", "Spot"), empty: "The same" },
       ],

@@ -14,13 +14,21 @@ import { readiness } from "../nodes/poolSize";
 const sum = (values: readonly number[]) => values.reduce((total, value) => total + value, 0);
 
 /** Without `pods`, which must be those of all namespaces, it shows only the pools. */
-export function Capacity({ nodes = [], pods }: { nodes?: readonly AnyObject[]; pods?: readonly AnyObject[] | undefined }) {
+export function Capacity({
+  nodes = [],
+  pods,
+}: {
+  nodes?: readonly AnyObject[];
+  pods?: readonly AnyObject[] | undefined;
+}) {
   const { org, cluster, ownNamespaces } = useCluster();
   const links = useLinks();
   const pools = poolsOf(useLive(org), cluster);
   if (ownNamespaces.length > 0) return null;
 
-  const placed = (pods ?? []).filter((pod) => pod.spec?.nodeName && !["Succeeded", "Failed"].includes(pod.status?.phase));
+  const placed = (pods ?? []).filter(
+    (pod) => pod.spec?.nodeName && !["Succeeded", "Failed"].includes(pod.status?.phase),
+  );
   const containers = placed.flatMap((pod) => recordsOf(pod.spec?.containers));
   const gauge = (label: string, resource: string, format: (value: number) => string) => (
     <Gauge
@@ -41,7 +49,8 @@ export function Capacity({ nodes = [], pods }: { nodes?: readonly AnyObject[]; p
           <ul className="plain-list" aria-label="Node pools">
             {pools.map((pool) => (
               <li key={pool.id}>
-                <Link {...links.pool(pool.name)}>{pool.name}</Link> <span className="quiet-text">{readiness(pool)}</span>
+                <Link {...links.pool(pool.name)}>{pool.name}</Link>{" "}
+                <span className="quiet-text">{readiness(pool)}</span>
               </li>
             ))}
           </ul>

@@ -16,7 +16,9 @@ const MAX_ITEMS = 4;
 export function Cost() {
   const { org, cluster } = useCluster();
   const isAllowed = useRights().can("get_statement");
-  const query = useResource<BillingStatement>(isAllowed ? `${calls.org(org)}/statements/${new Date().toISOString().slice(0, 7)}` : undefined);
+  const query = useResource<BillingStatement>(
+    isAllowed ? `${calls.org(org)}/statements/${new Date().toISOString().slice(0, 7)}` : undefined,
+  );
   if (!isAllowed) return null;
 
   const bill = (
@@ -30,12 +32,17 @@ export function Cost() {
         {({ currency, clusters = [], lines }) => {
           const own = clusters.find((one) => one.cluster_id === cluster.id);
           const items = lines.filter((line) => line.cluster_id === cluster.id).sort((a, b) => b.amount - a.amount);
-          if (!own) return <p className="hint">Nothing has been metered yet. Usage appears here within a few minutes.</p>;
+          if (!own)
+            return <p className="hint">Nothing has been metered yet. Usage appears here within a few minutes.</p>;
           return (
             <div className="stack">
               <div>
                 <span className="stat-value">{formatMoney(own.total, currency)}</span>{" "}
-                {own.forecast != null && <span className="quiet-text">so far, and {formatMoney(own.forecast, currency)} by the end of the month</span>}
+                {own.forecast != null && (
+                  <span className="quiet-text">
+                    so far, and {formatMoney(own.forecast, currency)} by the end of the month
+                  </span>
+                )}
               </div>
               <ul className="plain-list" aria-label="Largest costs">
                 {items.slice(0, MAX_ITEMS).map((line) => (

@@ -23,7 +23,11 @@ export function FirstRun({ nodes, pods }: { nodes: readonly Node[]; pods: readon
     {
       title: "Add a node",
       done: hasNode,
-      text: hasNode ? "A node can run your apps." : hasPool ? "Waiting for the pool's machines to join." : "Apps run on nodes: cloud machines, or your own.",
+      text: hasNode
+        ? "A node can run your apps."
+        : hasPool
+          ? "Waiting for the pool's machines to join."
+          : "Apps run on nodes: cloud machines, or your own.",
       action: (
         <div className="buttons">
           <Link {...links.tab("pools")} className={hasPool ? "button" : "button primary"}>

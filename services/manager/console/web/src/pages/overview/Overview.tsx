@@ -25,7 +25,15 @@ import { DeployButton, useWorkloads } from "../resources/Workloads";
 import { Applications } from "./Applications";
 import { Capacity } from "./Capacity";
 import { Cost } from "./Cost";
-import { conditionFindings, type Finding, limitFindings, nodeFindings, poolFindings, quotaFindings, workloadFindings } from "./findings";
+import {
+  conditionFindings,
+  type Finding,
+  limitFindings,
+  nodeFindings,
+  poolFindings,
+  quotaFindings,
+  workloadFindings,
+} from "./findings";
 import { FirstRun } from "./FirstRun";
 
 const REFRESH_MS = 10_000;
@@ -61,7 +69,11 @@ export default function Overview() {
     // Only an open cluster has a budget. Unlike `cluster.activity`, this comes straight from the cells.
     const isAwake = current.memory.budget_bytes != null;
     if (!isAwake || !can("proxy")) {
-      const unreadable = <Note>You cannot read this cluster's objects. That needs an allowed source address, and for an operator a grant.</Note>;
+      const unreadable = (
+        <Note>
+          You cannot read this cluster's objects. That needs an allowed source address, and for an operator a grant.
+        </Note>
+      );
       return (
         <>
           {can("proxy") ? <HibernatedNote onWoken={() => void usage.refetch()} /> : unreadable}
@@ -115,10 +127,16 @@ function Dashboard({ usage }: { usage: ClusterUsage }) {
 
   const error = workloads.error ?? nodes.error;
   const isKnown = workloads.phase !== "loading" && nodes.phase !== "loading" && !error;
-  const share = (good: number, all: number) => (!isKnown ? "Unknown" : all === 0 ? "None yet" : `${good.toLocaleString()} of ${all.toLocaleString()}`);
+  const share = (good: number, all: number) =>
+    !isKnown ? "Unknown" : all === 0 ? "None yet" : `${good.toLocaleString()} of ${all.toLocaleString()}`;
   const unfinished = pods.filter((pod) => pod.status?.phase !== "Succeeded");
   const healthy = workloads.items.filter((row) => row.status?.tone === "good" || row.status?.tone === "idle");
-  const health = findings.length > 0 ? ({ tone: "bad", value: counted(findings.length, "problem") } as const) : isKnown && status ? ({ tone: "good", value: "Healthy" } as const) : { value: "Unknown" };
+  const health =
+    findings.length > 0
+      ? ({ tone: "bad", value: counted(findings.length, "problem") } as const)
+      : isKnown && status
+        ? ({ tone: "good", value: "Healthy" } as const)
+        : { value: "Unknown" };
   return (
     <>
       {error && <ProblemNote error={error} />}
@@ -126,9 +144,31 @@ function Dashboard({ usage }: { usage: ClusterUsage }) {
       {isKnown && !namespace && can("create_node_pool") && <FirstRun nodes={nodes.items} pods={pods} />}
       <div className="stats">
         <Stat label="Health" {...health} />
-        <Stat label="Healthy workloads" value={<Link {...links.tab("workloads")}>{share(healthy.length, workloads.items.length)}</Link>} />
-        <Stat label="Running pods" value={<Link {...links.list("pods")}>{share(unfinished.filter((pod) => pod.status?.phase === "Running").length, unfinished.length)}</Link>} />
-        {seesNodes && <Stat label="Ready nodes" value={<Link {...links.list("nodes")}>{share(nodes.items.filter((node) => nodeStatus(node).text.startsWith("Ready")).length, nodes.items.length)}</Link>} />}
+        <Stat
+          label="Healthy workloads"
+          value={<Link {...links.tab("workloads")}>{share(healthy.length, workloads.items.length)}</Link>}
+        />
+        <Stat
+          label="Running pods"
+          value={
+            <Link {...links.list("pods")}>
+              {share(unfinished.filter((pod) => pod.status?.phase === "Running").length, unfinished.length)}
+            </Link>
+          }
+        />
+        {seesNodes && (
+          <Stat
+            label="Ready nodes"
+            value={
+              <Link {...links.list("nodes")}>
+                {share(
+                  nodes.items.filter((node) => nodeStatus(node).text.startsWith("Ready")).length,
+                  nodes.items.length,
+                )}
+              </Link>
+            }
+          />
+        )}
       </div>
       {findings.length > 0 && <NeedsAttention findings={findings} />}
       {isKnown && <Applications workloads={workloads.items} namespace={namespace} />}

@@ -44,16 +44,24 @@ export function limitFindings({ memory, storage }: ClusterUsage): Finding[] {
   ] as const;
   return limits.flatMap(([subject, used, limit]) => {
     if (!limit || used < NEARLY_FULL * limit) return [];
-    return { subject, reason: `${Math.floor((100 * used) / limit)} % of the limit is used. Delete objects, or ask the operator for a higher limit.`, target: { page: "usage" } };
+    return {
+      subject,
+      reason: `${Math.floor((100 * used) / limit)} % of the limit is used. Delete objects, or ask the operator for a higher limit.`,
+      target: { page: "usage" },
+    };
   });
 }
 
-export function poolFindings(pools: readonly Pick<NodePool, "name" | "state" | "message" | "conditions" | "machines">[]): Finding[] {
+export function poolFindings(
+  pools: readonly Pick<NodePool, "name" | "state" | "message" | "conditions" | "machines">[],
+): Finding[] {
   return pools.flatMap(({ name, state, message, conditions = [], machines }) => {
     const failed = machines.filter((machine) => machine.state === "failed");
     const reason =
       conditions.find(({ type }) => type !== "RollingUpdate")?.message ??
-      (state === "failed" ? message || "It has failed" : failed[0] && `${counted(failed.length, "machine")} failed: ${failed[0].message ?? "the reason is unknown"}`);
+      (state === "failed"
+        ? message || "It has failed"
+        : failed[0] && `${counted(failed.length, "machine")} failed: ${failed[0].message ?? "the reason is unknown"}`);
     return reason ? { subject: `Node pool ${name}`, reason: sentence(reason), target: { pool: name } } : [];
   });
 }
@@ -65,7 +73,11 @@ export function nodeFindings(nodes: readonly Node[]): Finding[] {
     const [first, ...others] = failing.filter(({ text }) => text === state);
     if (!first) return [];
     if (others.length === 0) return about("Node", "nodes", first.node.metadata, `${state}.`, first.detail);
-    return { subject: counted(others.length + 1, "node"), reason: `${state}. ${first.detail ?? ""}`.trim(), target: { page: "resources/nodes" } };
+    return {
+      subject: counted(others.length + 1, "node"),
+      reason: `${state}. ${first.detail ?? ""}`.trim(),
+      target: { page: "resources/nodes" },
+    };
   });
 }
 
@@ -74,8 +86,14 @@ export function workloadFindings(workloads: readonly WorkloadRow[]): Finding[] {
     // A Job keeps the pods of attempts that it has since made up for.
     const failing = ownStatus?.text === "Complete" ? [] : pods.flatMap((pod) => diagnosePod(pod) ?? []);
     const [first] = failing;
-    if (!first) return ownStatus?.tone === "bad" ? about(kind, resource, object.metadata, `${ownStatus.text}.`, ownStatus.detail) : [];
-    const share = resource === "pods" ? undefined : `${failing.length.toLocaleString()} of ${counted(pods.length, "pod")} ${failing.length === 1 ? "has" : "have"} a problem.`;
+    if (!first)
+      return ownStatus?.tone === "bad"
+        ? about(kind, resource, object.metadata, `${ownStatus.text}.`, ownStatus.detail)
+        : [];
+    const share =
+      resource === "pods"
+        ? undefined
+        : `${failing.length.toLocaleString()} of ${counted(pods.length, "pod")} ${failing.length === 1 ? "has" : "have"} a problem.`;
     return about(kind, resource, object.metadata, share, sentence(first.summary), first.advice);
   });
 }
@@ -83,7 +101,16 @@ export function workloadFindings(workloads: readonly WorkloadRow[]): Finding[] {
 export function quotaFindings(quotas: readonly AnyObject[]): Finding[] {
   return quotas.flatMap(({ metadata, status }) => {
     // A limit of zero forbids a resource on purpose.
-    const full = Object.entries<string>(status?.hard ?? {}).filter(([name, limit]) => quantity(limit) > 0 && quantity(status.used?.[name]) >= NEARLY_FULL * quantity(limit));
-    return full.length > 0 ? about("ResourceQuota", "resourcequotas", metadata, ...full.map(([name, limit]) => `${name}: ${status.used[name]} of ${limit} used.`)) : [];
+    const full = Object.entries<string>(status?.hard ?? {}).filter(
+      ([name, limit]) => quantity(limit) > 0 && quantity(status.used?.[name]) >= NEARLY_FULL * quantity(limit),
+    );
+    return full.length > 0
+      ? about(
+          "ResourceQuota",
+          "resourcequotas",
+          metadata,
+          ...full.map(([name, limit]) => `${name}: ${status.used[name]} of ${limit} used.`),
+        )
+      : [];
   });
 }

@@ -20,7 +20,11 @@ import { shorten } from "./facts";
 import type { ObjectProps } from "./views";
 
 /** The name of a Service is a DNS label that starts with a letter. */
-export const NAME_RULES = { pattern: "[a-z]([a-z0-9\\-]*[a-z0-9])?", maxLength: 63, title: "Lowercase letters, digits and hyphens, starting with a letter" };
+export const NAME_RULES = {
+  pattern: "[a-z]([a-z0-9\\-]*[a-z0-9])?",
+  maxLength: 63,
+  title: "Lowercase letters, digits and hyphens, starting with a letter",
+};
 export const PORT_RULES = { type: "number", min: 1, max: 65535 };
 
 export const SERVICE_TYPES = [
@@ -29,9 +33,11 @@ export const SERVICE_TYPES = [
   { value: "LoadBalancer", text: "With a load balancer" },
 ];
 
-export const servicesPath = (namespace: string | undefined) => resourcePath({ group: "", version: "v1", plural: "services", namespaced: true }, namespace);
+export const servicesPath = (namespace: string | undefined) =>
+  resourcePath({ group: "", version: "v1", plural: "services", namespaced: true }, namespace);
 
-const pathOf = ({ resource, object }: ObjectProps) => resourcePath(resource, object.metadata.namespace, object.metadata.name);
+const pathOf = ({ resource, object }: ObjectProps) =>
+  resourcePath(resource, object.metadata.namespace, object.metadata.name);
 
 const ROLLED_OUT = ["deployments.apps", "statefulsets.apps", "daemonsets.apps"];
 
@@ -48,14 +54,21 @@ export function Actions({ onDrain, ...props }: ObjectProps & { onDrain: (() => v
   const isNode = resource.id === "nodes" && canPatch;
   return (
     <>
-      {resource.subresources.includes("scale") && can("patch", resource.group, `${resource.plural}/scale`) && <Scale {...props} />}
+      {resource.subresources.includes("scale") && can("patch", resource.group, `${resource.plural}/scale`) && (
+        <Scale {...props} />
+      )}
       {rollsOut && <Restart {...props} />}
       {rollsOut && can("list", "apps", revisions) && <RollBack {...props} revisions={revisions} />}
       {[...ROLLED_OUT, "pods"].includes(resource.id) && can("create", "", "services") && <Expose {...props} />}
       {resource.id === "cronjobs.batch" && <CronJobActions {...props} />}
       {isNode && onDrain && <Cordon {...props} />}
       {isNode && onDrain && can("create", "", "pods/eviction") && (
-        <ConfirmDialog title={`Drain ${name}?`} trigger={<Button>Drain</Button>} confirm="Drain" onConfirm={async () => onDrain()}>
+        <ConfirmDialog
+          title={`Drain ${name}?`}
+          trigger={<Button>Drain</Button>}
+          confirm="Drain"
+          onConfirm={async () => onDrain()}
+        >
           <DrainEffects node={name} />
         </ConfirmDialog>
       )}
@@ -73,8 +86,21 @@ function Scale(props: ObjectProps) {
     showToast(`Scaled ${metadata.name} to ${replicas}`);
   };
   return (
-    <FormDialog title={`Scale ${metadata.name}`} trigger={<Button icon="resize">Scale</Button>} submit="Scale" onSubmit={scale}>
-      <TextField label="Replicas" name="replicas" type="number" min={0} required autoFocus defaultValue={typeof spec?.replicas === "number" ? spec.replicas : undefined} />
+    <FormDialog
+      title={`Scale ${metadata.name}`}
+      trigger={<Button icon="resize">Scale</Button>}
+      submit="Scale"
+      onSubmit={scale}
+    >
+      <TextField
+        label="Replicas"
+        name="replicas"
+        type="number"
+        min={0}
+        required
+        autoFocus
+        defaultValue={typeof spec?.replicas === "number" ? spec.replicas : undefined}
+      />
     </FormDialog>
   );
 }
@@ -89,10 +115,17 @@ function Restart(props: ObjectProps) {
   };
   const strategy = (spec?.strategy ?? spec?.updateStrategy)?.type;
   return (
-    <FormDialog title={`Restart ${metadata.name}?`} trigger={<Button icon="restart">Restart</Button>} submit="Restart" onSubmit={restart}>
+    <FormDialog
+      title={`Restart ${metadata.name}?`}
+      trigger={<Button icon="restart">Restart</Button>}
+      submit="Restart"
+      onSubmit={restart}
+    >
       {strategy === "RollingUpdate" && <p>Its pods are replaced by a rolling update.</p>}
       {strategy === "Recreate" && <p>All of its pods stop before the new ones start.</p>}
-      {strategy === "OnDelete" && <p>Its update strategy is OnDelete, so each pod is replaced only when you delete it.</p>}
+      {strategy === "OnDelete" && (
+        <p>Its update strategy is OnDelete, so each pod is replaced only when you delete it.</p>
+      )}
     </FormDialog>
   );
 }
@@ -103,13 +136,25 @@ function RollBack({ revisions, ...props }: ObjectProps & { revisions: string }) 
   const rollBack = async (form: FormData) => {
     const template = form.get("template");
     if (typeof template !== "string") throw new Error("There is no revision to roll back to.");
-    const body = [{ op: "test", path: "/metadata/uid", value: uid }, { op: "replace", path: "/spec/template", value: JSON.parse(template) }];
+    const body = [
+      { op: "test", path: "/metadata/uid", value: uid },
+      { op: "replace", path: "/spec/template", value: JSON.parse(template) },
+    ];
     await kube.request(pathOf(props), { method: "PATCH", patch: "json", body });
     showToast(`Rolling back ${name} to revision ${form.get("revision")}`);
   };
   return (
-    <FormDialog wide title={`Roll back ${name}`} trigger={<Button icon="undo">Roll back</Button>} submit="Roll back" onSubmit={rollBack}>
-      <RevisionField object={props.object} path={resourcePath({ group: "apps", version: "v1", plural: revisions, namespaced: true }, namespace)} />
+    <FormDialog
+      wide
+      title={`Roll back ${name}`}
+      trigger={<Button icon="undo">Roll back</Button>}
+      submit="Roll back"
+      onSubmit={rollBack}
+    >
+      <RevisionField
+        object={props.object}
+        path={resourcePath({ group: "apps", version: "v1", plural: revisions, namespaced: true }, namespace)}
+      />
     </FormDialog>
   );
 }
@@ -122,18 +167,33 @@ function RevisionField({ object, path }: { object: AnyObject; path: string }) {
   const revision = earlier.find((one) => String(one.number) === chosen) ?? earlier[0];
   const none = <Note>There is no earlier revision. Each change of the pod template adds one.</Note>;
   const { uid, name } = object.metadata;
-  const preview = (template: unknown): AnyObject => ({ metadata: { name, uid, resourceVersion: "" }, spec: { template } });
+  const preview = (template: unknown): AnyObject => ({
+    metadata: { name, uid, resourceVersion: "" },
+    spec: { template },
+  });
   const options = earlier.map(({ number, created, template }) => ({
     value: String(number),
-    text: `${number}: ${recordsOf(template.spec?.containers).map((one) => textOf(one.image)).join(", ")} (${age(created, Date.now())} old)`,
+    text: `${number}: ${recordsOf(template.spec?.containers)
+      .map((one) => textOf(one.image))
+      .join(", ")} (${age(created, Date.now())} old)`,
   }));
   return (
     <Collection of={candidates} label="the revisions" empty={none}>
       {revision ? (
         <>
-          <SelectField label="Revision" name="revision" options={options} value={String(revision.number)} onChange={choose} />
+          <SelectField
+            label="Revision"
+            name="revision"
+            options={options}
+            value={String(revision.number)}
+            onChange={choose}
+          />
           <input type="hidden" name="template" value={JSON.stringify(revision.template)} />
-          <ObjectDiff label="Changes of the rollback" before={preview(object.spec?.template)} after={preview(revision.template)} />
+          <ObjectDiff
+            label="Changes of the rollback"
+            before={preview(object.spec?.template)}
+            after={preview(revision.template)}
+          />
         </>
       ) : (
         none
@@ -147,22 +207,45 @@ function Expose({ resource, object }: ObjectProps) {
   const { name, namespace } = object.metadata;
   const template = podTemplate(resource.id, object);
   // A selector with expressions cannot be copied to a Service, but the template's labels always satisfy it.
-  const selector: Record<string, string> = (!object.spec?.selector?.matchExpressions?.length && object.spec?.selector?.matchLabels) || template?.metadata?.labels || {};
+  const selector: Record<string, string> =
+    (!object.spec?.selector?.matchExpressions?.length && object.spec?.selector?.matchLabels) ||
+    template?.metadata?.labels ||
+    {};
   if (Object.keys(selector).length === 0) return null;
   const ports = recordsOf(template?.spec?.containers).flatMap((container) => recordsOf(container.ports));
   const expose = async (form: FormData) => {
     const targetPort = Number(form.get("targetPort"));
     const protocol = ports.find((one) => one.containerPort === targetPort)?.protocol ?? "TCP";
-    const body = newService({ name: String(form.get("name")), type: String(form.get("type")), selector, port: Number(form.get("port")) || targetPort, targetPort, protocol });
+    const body = newService({
+      name: String(form.get("name")),
+      type: String(form.get("type")),
+      selector,
+      port: Number(form.get("port")) || targetPort,
+      targetPort,
+      protocol,
+    });
     await kube.request(servicesPath(namespace), { method: "POST", body });
     showToast(`Created the Service ${body.metadata.name}`, "The details show its address.");
   };
   return (
     <FormDialog title={`Expose ${name}`} trigger={<Button>Expose</Button>} submit="Create Service" onSubmit={expose}>
-      <TextField label="Service name" name="name" required {...NAME_RULES} defaultValue={name.replaceAll(".", "-").slice(0, 63)} />
+      <TextField
+        label="Service name"
+        name="name"
+        required
+        {...NAME_RULES}
+        defaultValue={name.replaceAll(".", "-").slice(0, 63)}
+      />
       <SelectField label="Expose" name="type" options={SERVICE_TYPES} />
       <div className="field-pair">
-        <TextField label="Container port" name="targetPort" required {...PORT_RULES} defaultValue={ports[0]?.containerPort} hint="The app listens on this port." />
+        <TextField
+          label="Container port"
+          name="targetPort"
+          required
+          {...PORT_RULES}
+          defaultValue={ports[0]?.containerPort}
+          hint="The app listens on this port."
+        />
         <TextField label="Service port" name="port" {...PORT_RULES} hint="By default, the same." />
       </div>
     </FormDialog>
@@ -178,22 +261,41 @@ export function CronJobActions({ quiet, ...props }: ObjectProps & { quiet?: bool
   const suspend = !props.object.spec?.suspend;
   const verb = suspend ? "Suspend" : "Resume";
   const run = async () => {
-    const job = await kube.request(resourcePath({ ...props.resource, plural: "jobs" }, namespace), { method: "POST", body: jobFromCronJob(props.object) });
+    const job = await kube.request(resourcePath({ ...props.resource, plural: "jobs" }, namespace), {
+      method: "POST",
+      body: jobFromCronJob(props.object),
+    });
     showToast(`Started the Job ${job.metadata.name}`);
   };
   const toggle = async () => {
     await kube.request(pathOf(props), { method: "PATCH", body: { spec: { suspend } } });
-    showToast(`${suspend ? "Suspended" : "Resumed"} ${name}`, suspend ? "Running Jobs continue, but no new one is scheduled." : undefined);
+    showToast(
+      `${suspend ? "Suspended" : "Resumed"} ${name}`,
+      suspend ? "Running Jobs continue, but no new one is scheduled." : undefined,
+    );
   };
   return (
     <>
       {can("create", "batch", "jobs") && (
-        <FormDialog title={`Run ${name} now?`} trigger={<Button variant={variant} icon="play" aria-label={quiet ? `Run now: ${name}` : undefined}>Run now</Button>} submit="Run" onSubmit={run}>
+        <FormDialog
+          title={`Run ${name} now?`}
+          trigger={
+            <Button variant={variant} icon="play" aria-label={quiet ? `Run now: ${name}` : undefined}>
+              Run now
+            </Button>
+          }
+          submit="Run"
+          onSubmit={run}
+        >
           <p>This starts one Job from its template, even if another is running. The schedule stays as it is.</p>
         </FormDialog>
       )}
       {can("patch", "batch", "cronjobs") && (
-        <Button variant={variant} aria-label={quiet ? `${verb}: ${name}` : undefined} onClick={() => void toggle().catch(showErrorToast)}>
+        <Button
+          variant={variant}
+          aria-label={quiet ? `${verb}: ${name}` : undefined}
+          onClick={() => void toggle().catch(showErrorToast)}
+        >
           {verb}
         </Button>
       )}
@@ -204,42 +306,82 @@ export function CronJobActions({ quiet, ...props }: ObjectProps & { quiet?: bool
 function Cordon({ object: { metadata, spec } }: ObjectProps) {
   const kube = useKube();
   const cordon = !spec?.unschedulable;
-  const done = () => showToast(`${cordon ? "Cordoned" : "Uncordoned"} ${metadata.name}`, cordon ? "It keeps its pods, but gets no new ones." : "It accepts new pods again.");
-  return <Button onClick={() => void setCordoned(kube, metadata.name, cordon).then(done, showErrorToast)}>{cordon ? "Cordon" : "Uncordon"}</Button>;
+  const done = () =>
+    showToast(
+      `${cordon ? "Cordoned" : "Uncordoned"} ${metadata.name}`,
+      cordon ? "It keeps its pods, but gets no new ones." : "It accepts new pods again.",
+    );
+  return (
+    <Button onClick={() => void setCordoned(kube, metadata.name, cordon).then(done, showErrorToast)}>
+      {cordon ? "Cordon" : "Uncordon"}
+    </Button>
+  );
 }
 
 /** Deleting one of these loses more than the object, so the user must type its name. */
 const CONSEQUENCES = new Map([
   ["namespaces", "Everything in the namespace is deleted with it."],
   ["customresourcedefinitions.apiextensions.k8s.io", "All objects of this type are deleted with it."],
-  ["persistentvolumeclaims", "Its volume and the data on it may be deleted too. The history cannot bring that data back."],
+  [
+    "persistentvolumeclaims",
+    "Its volume and the data on it may be deleted too. The history cannot bring that data back.",
+  ],
   ["persistentvolumes", "The data on the volume may be deleted too. The history cannot bring that data back."],
   ["nodes", "Its pods are deleted without regard to disruption budgets. Drain the node first."],
 ]);
 
 /** By default, a Job would leave its pods behind. */
-const deleteOptions = ({ metadata: { uid } }: AnyObject) => ({ apiVersion: "v1", kind: "DeleteOptions", preconditions: { uid }, propagationPolicy: "Background" });
+const deleteOptions = ({ metadata: { uid } }: AnyObject) => ({
+  apiVersion: "v1",
+  kind: "DeleteOptions",
+  preconditions: { uid },
+  propagationPolicy: "Background",
+});
 
-export const isDeletedInBulk = (resource: ApiResource) => resource.verbs.includes("delete") && !CONSEQUENCES.has(resource.id);
+export const isDeletedInBulk = (resource: ApiResource) =>
+  resource.verbs.includes("delete") && !CONSEQUENCES.has(resource.id);
 
-export function DeleteSelected({ resource, objects, onDeleted }: { resource: ApiResource; objects: readonly AnyObject[]; onDeleted: () => void }) {
+export function DeleteSelected({
+  resource,
+  objects,
+  onDeleted,
+}: {
+  resource: ApiResource;
+  objects: readonly AnyObject[];
+  onDeleted: () => void;
+}) {
   const kube = useKube();
   const subject = `${objects.length.toLocaleString()} ${objects.length === 1 ? resource.kind : pluralTitle(resource)}`;
   const remove = async () => {
     for (const object of objects) {
-      await kube.request(pathOf({ resource, object }), { method: "DELETE", body: deleteOptions(object) }).catch((thrown: unknown) => {
-        // With 404 and 409, the object is already gone or replaced.
-        if (!(thrown instanceof ApiError && [404, 409].includes(thrown.status))) throw thrown;
-      });
+      await kube
+        .request(pathOf({ resource, object }), { method: "DELETE", body: deleteOptions(object) })
+        .catch((thrown: unknown) => {
+          // With 404 and 409, the object is already gone or replaced.
+          if (!(thrown instanceof ApiError && [404, 409].includes(thrown.status))) throw thrown;
+        });
     }
     showToast(`Deleting ${subject}`);
     onDeleted();
   };
-  const ownedCount = objects.filter(({ metadata }) => metadata.ownerReferences?.some((owner) => owner.controller)).length;
+  const ownedCount = objects.filter(({ metadata }) =>
+    metadata.ownerReferences?.some((owner) => owner.controller),
+  ).length;
   return (
-    <ConfirmDialog title={`Delete ${subject}?`} trigger={<Button variant="danger" icon="trash">Delete {subject}</Button>} confirm="Delete" onConfirm={remove}>
+    <ConfirmDialog
+      title={`Delete ${subject}?`}
+      trigger={
+        <Button variant="danger" icon="trash">
+          Delete {subject}
+        </Button>
+      }
+      confirm="Delete"
+      onConfirm={remove}
+    >
       {shorten(objects.map(({ metadata }) => metadata.name).join(", "))}.{" "}
-      {ownedCount === objects.length ? "Their controllers may create replacements." : `Nothing will recreate ${objects.length - ownedCount} of them.`}
+      {ownedCount === objects.length
+        ? "Their controllers may create replacements."
+        : `Nothing will recreate ${objects.length - ownedCount} of them.`}
     </ConfirmDialog>
   );
 }
@@ -258,8 +400,19 @@ function Delete(props: ObjectProps) {
     await navigate(links.list(resource.id));
   };
   return (
-    <ConfirmDialog title={`Delete the ${resource.kind} ${name}?`} trigger={<Button variant="danger" icon="trash">Delete</Button>} confirm="Delete" {...(consequence && { typed: name })} onConfirm={remove}>
-      {consequence ?? "The objects that it owns are deleted with it."} {controller && `The ${controller.kind} ${controller.name} may create a replacement.`}
+    <ConfirmDialog
+      title={`Delete the ${resource.kind} ${name}?`}
+      trigger={
+        <Button variant="danger" icon="trash">
+          Delete
+        </Button>
+      }
+      confirm="Delete"
+      {...(consequence && { typed: name })}
+      onConfirm={remove}
+    >
+      {consequence ?? "The objects that it owns are deleted with it."}{" "}
+      {controller && `The ${controller.kind} ${controller.name} may create a replacement.`}
     </ConfirmDialog>
   );
 }

@@ -53,13 +53,16 @@ function Manifest({ resources }: { resources: readonly ApiResource[] }) {
   return (
     <div className="stack">
       <p className="hint">
-        Separate objects with <code>---</code>. Those without a namespace go to <strong>{namespace}</strong>, and existing ones are updated.
+        Separate objects with <code>---</code>. Those without a namespace go to <strong>{namespace}</strong>, and
+        existing ones are updated.
       </p>
       <YamlEditor
         label="YAML to apply"
         value={draft ?? (selected ? template(selected) : "")}
         onChange={setDraft}
-        preview={async (documents) => await previewManifest(kube, (await discovery.refetch()).data ?? resources, documents, namespace)}
+        preview={async (documents) =>
+          await previewManifest(kube, (await discovery.refetch()).data ?? resources, documents, namespace)
+        }
         onApplied={(applied) => void onApplied(applied)}
       >
         <SelectField

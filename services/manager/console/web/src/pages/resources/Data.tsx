@@ -10,7 +10,9 @@ const MAX_KEYS = 100;
 /** Returns `undefined` for bytes that are not UTF-8. */
 function decodeText(base64: string): string | undefined {
   try {
-    return new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(Uint8Array.from(atob(base64), (character) => character.charCodeAt(0)));
+    return new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(
+      Uint8Array.from(atob(base64), (character) => character.charCodeAt(0)),
+    );
   } catch {
     return undefined;
   }
@@ -24,7 +26,13 @@ export function Data({ resource, object }: ObjectProps) {
       {entries.length === 0 && <p>There are no keys. Add them in the YAML view.</p>}
       <div className="entries">
         {entries.slice(0, MAX_KEYS).map(([name, value]) => (
-          <Entry key={name} name={name} value={value ?? ""} secret={secret} encoded={secret || Object.hasOwn(object.binaryData ?? {}, name)} />
+          <Entry
+            key={name}
+            name={name}
+            value={value ?? ""}
+            secret={secret}
+            encoded={secret || Object.hasOwn(object.binaryData ?? {}, name)}
+          />
         ))}
         {entries.length > MAX_KEYS && <p className="hint">The YAML view has {entries.length - MAX_KEYS} more keys.</p>}
       </div>
@@ -46,7 +54,12 @@ function Entry({ name, value, secret, encoded }: { name: string; value: string; 
           </Button>
         )}
       </div>
-      {shown && (value.trim() ? <CopyBlock text={text ?? value} label={`the value of ${name}`} /> : <p className="hint">The value is empty.</p>)}
+      {shown &&
+        (value.trim() ? (
+          <CopyBlock text={text ?? value} label={`the value of ${name}`} />
+        ) : (
+          <p className="hint">The value is empty.</p>
+        ))}
       {text === undefined && <p className="hint">Binary data is shown as base64.</p>}
     </div>
   );

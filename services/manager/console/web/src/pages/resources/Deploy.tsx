@@ -27,14 +27,30 @@ export default function Deploy() {
   const form = useSubmit(async (data) => {
     const text = (field: string) => String(data.get(field)).trim();
     const [name, port] = [text("name"), Number(text("port"))];
-    const deployment = newDeployment({ name, image: text("image"), replicas: Number(text("replicas")), command: text("command"), port: port || undefined });
-    const service = type ? newService({ name, type, selector: deployment.spec.selector.matchLabels, port, targetPort: port }) : undefined;
-    const deployments = resourcePath({ group: "apps", version: "v1", plural: "deployments", namespaced: true }, namespace);
+    const deployment = newDeployment({
+      name,
+      image: text("image"),
+      replicas: Number(text("replicas")),
+      command: text("command"),
+      port: port || undefined,
+    });
+    const service = type
+      ? newService({ name, type, selector: deployment.spec.selector.matchLabels, port, targetPort: port })
+      : undefined;
+    const deployments = resourcePath(
+      { group: "apps", version: "v1", plural: "deployments", namespaced: true },
+      namespace,
+    );
     // The dry runs keep a mistake in the Service from leaving half an app behind.
     await kube.request(deployments, { method: "POST", body: deployment, query: { dryRun: "All" } });
-    if (service) await kube.request(servicesPath(namespace), { method: "POST", body: service, query: { dryRun: "All" } });
+    if (service)
+      await kube.request(servicesPath(namespace), { method: "POST", body: service, query: { dryRun: "All" } });
     let warning: string | undefined;
-    await kube.request(deployments, { method: "POST", body: deployment, onWarning: (header) => (warning = header.replace(/^299 - /, "Warning: ")) });
+    await kube.request(deployments, {
+      method: "POST",
+      body: deployment,
+      onWarning: (header) => (warning = header.replace(/^299 - /, "Warning: ")),
+    });
     showToast(`Created the Deployment ${name}`, warning);
     if (service) await kube.request(servicesPath(namespace), { method: "POST", body: service }).catch(showErrorToast);
     await navigate(links.object("deployments.apps", { namespace, name }));
@@ -52,11 +68,14 @@ export default function Deploy() {
   );
   return (
     <div className="deploy-form">
-      <Heading title="Deploy an app" actions={<Link {...links.tab("create", { resource: "deployments.apps" })}>Use YAML instead</Link>} />
+      <Heading
+        title="Deploy an app"
+        actions={<Link {...links.tab("create", { resource: "deployments.apps" })}>Use YAML instead</Link>}
+      />
       {mayListNodes && nodes.phase === "live" && nodes.items.length === 0 && (
         <Note tone="busy">
-          This cluster has no nodes, so the app will not start until you{" "}
-          <Link {...links.tab("pools")}>add a node</Link>.
+          This cluster has no nodes, so the app will not start until you <Link {...links.tab("pools")}>add a node</Link>
+          .
         </Note>
       )}
       <Card>
@@ -67,10 +86,26 @@ export default function Deploy() {
             <TextField label="Replicas" name="replicas" type="number" min={0} required defaultValue={1} />
             <SelectField label="Namespace" options={namespaces} value={namespace} onChange={setNamespace} />
           </div>
-          <TextField label="Command" name="command" hint="Optional. It replaces the image's command. Put quotes around an argument with spaces." />
+          <TextField
+            label="Command"
+            name="command"
+            hint="Optional. It replaces the image's command. Put quotes around an argument with spaces."
+          />
           <div className="field-pair">
-            <TextField label="Port" name="port" {...PORT_RULES} required={type !== ""} hint="The app listens on this port." />
-            <SelectField label="Expose" options={[{ value: "", text: "No" }, ...SERVICE_TYPES]} value={type} onChange={setType} hint="Creates a Service with an address." />
+            <TextField
+              label="Port"
+              name="port"
+              {...PORT_RULES}
+              required={type !== ""}
+              hint="The app listens on this port."
+            />
+            <SelectField
+              label="Expose"
+              options={[{ value: "", text: "No" }, ...SERVICE_TYPES]}
+              value={type}
+              onChange={setType}
+              hint="Creates a Service with an address."
+            />
           </div>
         </Form>
       </Card>

@@ -28,12 +28,19 @@ export default function Details(props: ObjectProps) {
   const candidates = resource.group === "batch" ? pods.slice(0, 1) : pods;
   // Keep to one pod while it fails. Following the newest would load a diagnosis again for each pod that arrives.
   const shown = useRef<string>(undefined);
-  const failing = resource.id === "pods" ? object : [...candidates.filter((pod) => pod.metadata.uid === shown.current), ...candidates].find((pod) => diagnosePod(pod));
+  const failing =
+    resource.id === "pods"
+      ? object
+      : [...candidates.filter((pod) => pod.metadata.uid === shown.current), ...candidates].find((pod) =>
+          diagnosePod(pod),
+        );
   shown.current = failing?.metadata.uid;
   return (
     <>
       {failing && <PodDiagnosis key={failing.metadata.uid} pod={failing} />}
-      {deletionTimestamp && finalizers?.length ? <Note tone="busy">The deletion waits for these finalizers: {shorten(finalizers.join(", "))}</Note> : null}
+      {deletionTimestamp && finalizers?.length ? (
+        <Note tone="busy">The deletion waits for these finalizers: {shorten(finalizers.join(", "))}</Note>
+      ) : null}
       <div className="object-cards">
         <Summary {...props} />
         <References {...props} />
@@ -41,7 +48,9 @@ export default function Details(props: ObjectProps) {
       </div>
       {(resource.id === "configmaps" || resource.id === "secrets") && <Data {...props} />}
       <Services {...props} />
-      {(resource.id === "pods" || resource.id === "nodes") && <ResourceCharts of={resource.id} namespace={namespace} name={name} />}
+      {(resource.id === "pods" || resource.id === "nodes") && (
+        <ResourceCharts of={resource.id} namespace={namespace} name={name} />
+      )}
       <OwnerTree rows={tree} current={uid} />
       <Pods {...props} />
       <Containers {...props} />
@@ -97,13 +106,23 @@ function Containers({ resource, object }: ObjectProps) {
   const isPod = resource.id === "pods";
   const initContainers = recordsOf(spec.initContainers);
   const statuses = [...recordsOf(object.status?.initContainerStatuses), ...recordsOf(object.status?.containerStatuses)];
-  const amounts = (list: object | undefined) => Object.entries(list ?? {}).map((entry) => entry.join(" ")).join(", ") || "none";
+  const amounts = (list: object | undefined) =>
+    Object.entries(list ?? {})
+      .map((entry) => entry.join(" "))
+      .join(", ") || "none";
   return (
     <Card title="Containers">
-      <Table label="Containers" head={["Name", ...(isPod ? ["State", "Restarts"] : []), "Image", "Ports", "Requests", "Limits"]}>
+      <Table
+        label="Containers"
+        head={["Name", ...(isPod ? ["State", "Restarts"] : []), "Image", "Ports", "Requests", "Limits"]}
+      >
         {[...initContainers, ...recordsOf(spec.containers)].map((container, index) => {
           const { state, ready, restartCount = 0 } = statuses.find((one) => one.name === container.name) ?? {};
-          const text = state?.running ? (ready ? "Running" : "Not ready") : ((state?.waiting ?? state?.terminated)?.reason ?? "Waiting");
+          const text = state?.running
+            ? ready
+              ? "Running"
+              : "Not ready"
+            : ((state?.waiting ?? state?.terminated)?.reason ?? "Waiting");
           const failed = state?.terminated?.exitCode || /BackOff|Err|Invalid/.test(text);
           return (
             <tr key={container.name}>
@@ -121,7 +140,11 @@ function Containers({ resource, object }: ObjectProps) {
               <td className="long" title={container.image}>
                 {container.image}
               </td>
-              <td className="long">{recordsOf(container.ports).map((port) => `${port.containerPort}/${port.protocol ?? "TCP"}`).join(", ") || "none"}</td>
+              <td className="long">
+                {recordsOf(container.ports)
+                  .map((port) => `${port.containerPort}/${port.protocol ?? "TCP"}`)
+                  .join(", ") || "none"}
+              </td>
               <td>{amounts(container.resources?.requests)}</td>
               <td>{amounts(container.resources?.limits)}</td>
             </tr>
@@ -162,7 +185,9 @@ function ObjectEvents({ resource, object }: ObjectProps) {
   // The history has no events.
   const { items } = useSideCollection(useKube().revision ? undefined : "events", namespace, { fieldSelector });
   // Leave out the events of an earlier object with this name. A kubelet uses its node's name as the UID.
-  const events = items.filter((one) => [uid, name, undefined].includes(one.involvedObject?.uid)).sort((a, b) => eventTime(b) - eventTime(a));
+  const events = items
+    .filter((one) => [uid, name, undefined].includes(one.involvedObject?.uid))
+    .sort((a, b) => eventTime(b) - eventTime(a));
   if (events.length === 0) return null;
   return (
     <Card title="Events">

@@ -21,7 +21,14 @@ export function useDrain(node: string): { start: (() => void) | undefined; note:
     const { signal } = (running.current = new AbortController());
     setProgress({ total: 0, remaining: 0, blocked: [] });
     drain(kube, node, signal, setProgress)
-      .then(() => showToast(signal.aborted ? `Stopped draining ${node}` : `Drained ${node}`, "The node stays cordoned until you uncordon it."), showErrorToast)
+      .then(
+        () =>
+          showToast(
+            signal.aborted ? `Stopped draining ${node}` : `Drained ${node}`,
+            "The node stays cordoned until you uncordon it.",
+          ),
+        showErrorToast,
+      )
       .finally(() => setProgress(undefined));
   };
   if (!progress) return { start, note: null };
@@ -47,7 +54,10 @@ export function DrainEffects({ node, stopsAllPods = false }: { node: string; sto
   const { items, phase } = useCollection<Pod & { spec?: { volumes?: { emptyDir?: object }[] } }>(podsOfNode(node));
   const pods = items.filter(isEvictable);
   const subject = phase !== "live" ? "its pods are" : pods.length === 1 ? "1 pod is" : `${pods.length} pods are`;
-  const eviction = phase === "live" && pods.length === 0 ? "it has no pods to evict" : `${subject} evicted as disruption budgets allow`;
+  const eviction =
+    phase === "live" && pods.length === 0
+      ? "it has no pods to evict"
+      : `${subject} evicted as disruption budgets allow`;
   const names = (list: readonly Pod[]) => shorten(list.map((pod) => pod.metadata.name).join(", "));
   const unmanaged = names(pods.filter((pod) => !pod.metadata.ownerReferences?.some((owner) => owner.controller)));
   const withData = names(pods.filter((pod) => pod.spec?.volumes?.some((volume) => volume.emptyDir)));

@@ -27,7 +27,12 @@ function ReleaseLink({ release, revision, children }: { release: string; revisio
 }
 
 const releaseColumns: readonly Column<Release>[] = [
-  { title: "Name", width: 16, value: ({ name }) => name, cell: ({ id, name }) => <ReleaseLink release={id}>{name}</ReleaseLink> },
+  {
+    title: "Name",
+    width: 16,
+    value: ({ name }) => name,
+    cell: ({ id, name }) => <ReleaseLink release={id}>{name}</ReleaseLink>,
+  },
   { title: "Namespace", value: ({ namespace }) => namespace },
   { title: "Status", value: ({ latest }) => latest.status, cell: ({ latest }) => statusBadge(latest) },
   { title: "Revision", width: 7, value: ({ latest }) => latest.number },
@@ -43,14 +48,18 @@ const objectColumns: readonly Column<Reference>[] = [
 export default function Helm() {
   const namespace = useNamespace();
   const [chosen] = useSearchParam("release");
-  const secrets = useCollection(`${resourcePath(SECRETS, namespace)}?labelSelector=owner%3Dhelm`, { table: true, metadataOnly: true });
+  const secrets = useCollection(`${resourcePath(SECRETS, namespace)}?labelSelector=owner%3Dhelm`, {
+    table: true,
+    metadataOnly: true,
+  });
   const releases = useMemo(() => releasesOf(secrets.items), [secrets.items]);
   const release = releases.find((one) => one.id === chosen);
   if (release) return <ReleasePage key={release.id} release={release} />;
   const empty = (
     <Empty title={`No Helm releases${namespace ? ` in ${namespace}` : ""}`}>
       <p>
-        Choose Connect to set up your machine, then run <code>helm install</code>. The release appears here automatically.
+        Choose Connect to set up your machine, then run <code>helm install</code>. The release appears here
+        automatically.
       </p>
     </Empty>
   );
@@ -59,7 +68,14 @@ export default function Helm() {
       <Heading title="Helm releases" actions={<NamespaceSelect />} />
       {chosen && secrets.phase === "live" && <Note>The release {chosen} does not exist.</Note>}
       <Collection of={secrets} label="Helm releases" empty={empty}>
-        <DataTable label="Helm releases" rows={releases} columns={releaseColumns} id={(one) => one.id} filterParam="q" empty={empty} />
+        <DataTable
+          label="Helm releases"
+          rows={releases}
+          columns={releaseColumns}
+          id={(one) => one.id}
+          filterParam="q"
+          empty={empty}
+        />
       </Collection>
     </>
   );
@@ -72,13 +88,21 @@ function ReleasePage({ release: { id, name, namespace, latest, revisions } }: { 
   const revision = revisions.find((one) => String(one.number) === number) ?? latest;
   const contents = useQuery({
     queryKey: ["helm", kube.base, namespace, revision.secret, revision.status],
-    queryFn: async ({ signal }) => decodeRelease(textOf((await kube.request(resourcePath(SECRETS, namespace, revision.secret), { signal })).data?.release), namespace),
+    queryFn: async ({ signal }) =>
+      decodeRelease(
+        textOf((await kube.request(resourcePath(SECRETS, namespace, revision.secret), { signal })).data?.release),
+        namespace,
+      ),
     // The values may be secret, so they are not kept after the page is left.
     gcTime: 0,
   });
   const columns = useMemo(
     (): Column<ReleaseRevision>[] => [
-      { title: "Revision", value: (one) => one.number, cell: (one) => <ReleaseLink release={id} revision={one.number}>{`Revision ${one.number}`}</ReleaseLink> },
+      {
+        title: "Revision",
+        value: (one) => one.number,
+        cell: (one) => <ReleaseLink release={id} revision={one.number}>{`Revision ${one.number}`}</ReleaseLink>,
+      },
       { title: "Status", value: (one) => one.status, cell: statusBadge },
       ageColumn((one) => one.created),
     ],
@@ -86,7 +110,14 @@ function ReleasePage({ release: { id, name, namespace, latest, revisions } }: { 
   );
   return (
     <>
-      <Heading title={name} above={<Link {...links.tab("helm")} activeOptions={{ exact: true }}>All Helm releases</Link>}>
+      <Heading
+        title={name}
+        above={
+          <Link {...links.tab("helm")} activeOptions={{ exact: true }}>
+            All Helm releases
+          </Link>
+        }
+      >
         {statusBadge(revision)}
         <span className="label">{namespace}</span>
       </Heading>
@@ -110,7 +141,15 @@ function Contents({ number, contents }: { number: number; contents: ReleaseConte
   return (
     <>
       <Card title="Summary">
-        <Definitions inline rows={[["Chart", shorten(contents.chart)], ["App version", shorten(contents.appVersion) || "none"], ["Revision", number], ["Description", shorten(contents.description) || "none"]]} />
+        <Definitions
+          inline
+          rows={[
+            ["Chart", shorten(contents.chart)],
+            ["App version", shorten(contents.appVersion) || "none"],
+            ["Revision", number],
+            ["Description", shorten(contents.description) || "none"],
+          ]}
+        />
       </Card>
       {contents.notes.trim() && (
         <Card title="Notes">
@@ -118,11 +157,25 @@ function Contents({ number, contents }: { number: number; contents: ReleaseConte
         </Card>
       )}
       <Card title="Values" actions={reveal}>
-        {revealed ? <CopyBlock text={contents.values} label="the values" /> : <p>Values are hidden, because they often contain passwords.</p>}
+        {revealed ? (
+          <CopyBlock text={contents.values} label="the values" />
+        ) : (
+          <p>Values are hidden, because they often contain passwords.</p>
+        )}
       </Card>
       <Card title="Objects">
-        {contents.incomplete && <p>Some objects are not listed. Run <code>helm get manifest</code> to see them all.</p>}
-        <DataTable label="Objects" rows={contents.objects} columns={objectColumns} id={(one) => JSON.stringify(one)} empty={<p>The release has no objects.</p>} />
+        {contents.incomplete && (
+          <p>
+            Some objects are not listed. Run <code>helm get manifest</code> to see them all.
+          </p>
+        )}
+        <DataTable
+          label="Objects"
+          rows={contents.objects}
+          columns={objectColumns}
+          id={(one) => JSON.stringify(one)}
+          empty={<p>The release has no objects.</p>}
+        />
       </Card>
     </>
   );

@@ -3,7 +3,16 @@
 import { useVirtualizer } from "@tanstack/react-virtual";
 import { type ReactNode, useEffect, useLayoutEffect, useMemo, useRef, useState, useSyncExternalStore } from "react";
 import { useCan, useCollection, useKube } from "../../kube/hooks";
-import { LogFollower, type LogLine, type LogSource, logSources, MAX_LINES, MAX_STREAMS, podPath, readLog } from "../../kube/logs";
+import {
+  LogFollower,
+  type LogLine,
+  type LogSource,
+  logSources,
+  MAX_LINES,
+  MAX_STREAMS,
+  podPath,
+  readLog,
+} from "../../kube/logs";
 import { resourcePath, selectorText } from "../../kube/resources";
 import type { KubeObject, Pod } from "../../kube/types";
 import { Button, download, Empty, Loading, Note, ProblemNote } from "../../ui/basics";
@@ -21,7 +30,12 @@ const MAX_DOWNLOAD_BYTES = 256 << 20;
 /** Further matches in a line are not highlighted, which bounds the size of the document. */
 const MAX_MARKS = 20;
 
-const phaseLabels = { connecting: "Connecting…", following: "Following live", ended: "Ended", failed: "Disconnected, retrying" } as const;
+const phaseLabels = {
+  connecting: "Connecting…",
+  following: "Following live",
+  ended: "Ended",
+  failed: "Disconnected, retrying",
+} as const;
 
 const newestFirst = <T extends KubeObject>(objects: readonly T[]) =>
   objects.toSorted((a, b) => (b.metadata.creationTimestamp ?? "").localeCompare(a.metadata.creationTimestamp ?? ""));
@@ -30,14 +44,24 @@ function usePods({ resource, object }: ObjectProps) {
   const { namespace, uid } = object.metadata;
   const can = useCan(namespace);
   const isCronJob = resource.id === "cronjobs.batch";
-  const jobs = useCollection(isCronJob && can("list", "batch", "jobs") ? resourcePath({ ...resource, plural: "jobs" }, namespace) : undefined);
-  const ownJobs = newestFirst(jobs.items.filter((job) => job.metadata.ownerReferences?.some((owner) => owner.uid === uid))).slice(0, MAX_STREAMS);
+  const jobs = useCollection(
+    isCronJob && can("list", "batch", "jobs") ? resourcePath({ ...resource, plural: "jobs" }, namespace) : undefined,
+  );
+  const ownJobs = newestFirst(
+    jobs.items.filter((job) => job.metadata.ownerReferences?.some((owner) => owner.uid === uid)),
+  ).slice(0, MAX_STREAMS);
   const selector = object.spec?.selector ?? {};
   const labels = isCronJob
-    ? ownJobs.length > 0 && `batch.kubernetes.io/controller-uid in (${ownJobs.map((job) => job.metadata.uid).join(",")})`
+    ? ownJobs.length > 0 &&
+      `batch.kubernetes.io/controller-uid in (${ownJobs.map((job) => job.metadata.uid).join(",")})`
     : selectorText(resource.id === "replicationcontrollers" ? { matchLabels: selector } : selector);
-  const listed = useCollection<Pod>(labels && can("list", "", "pods") ? `${podPath(namespace)}?labelSelector=${encodeURIComponent(labels)}` : undefined);
-  const pods = useMemo(() => (resource.id === "pods" ? [object as Pod] : newestFirst(listed.items)), [resource, object, listed.items]);
+  const listed = useCollection<Pod>(
+    labels && can("list", "", "pods") ? `${podPath(namespace)}?labelSelector=${encodeURIComponent(labels)}` : undefined,
+  );
+  const pods = useMemo(
+    () => (resource.id === "pods" ? [object as Pod] : newestFirst(listed.items)),
+    [resource, object, listed.items],
+  );
   return { pods, error: listed.error ?? jobs.error, isLoading: listed.phase === "loading" || jobs.phase === "loading" };
 }
 
@@ -54,7 +78,9 @@ export default function Logs(props: ObjectProps) {
     if (!can("create", "authorization.k8s.io", "selfsubjectrulesreviews")) return <Loading label="the log" />;
     return <Empty title="You may not read logs here">Ask an admin for access to pods/log in {namespace}.</Empty>;
   }
-  const names = new Set(pods.flatMap(({ spec }) => [...(spec?.initContainers ?? []), ...(spec?.containers ?? [])].map((one) => one.name)));
+  const names = new Set(
+    pods.flatMap(({ spec }) => [...(spec?.initContainers ?? []), ...(spec?.containers ?? [])].map((one) => one.name)),
+  );
   if (container) names.add(container);
   const empty = isLoading ? (
     <Loading label="the pods" />
@@ -71,8 +97,18 @@ export default function Logs(props: ObjectProps) {
   return (
     <>
       {error && <ProblemNote error={error} />}
-      {available.length > MAX_STREAMS && <Note>Following the newest {MAX_STREAMS} of {available.length} containers. Open a pod to see another one.</Note>}
-      <LogView name={name} selection={`${container}/${previous}`} sources={sources} showSource={props.resource.id !== "pods" || (names.size > 1 && !container)} empty={empty}>
+      {available.length > MAX_STREAMS && (
+        <Note>
+          Following the newest {MAX_STREAMS} of {available.length} containers. Open a pod to see another one.
+        </Note>
+      )}
+      <LogView
+        name={name}
+        selection={`${container}/${previous}`}
+        sources={sources}
+        showSource={props.resource.id !== "pods" || (names.size > 1 && !container)}
+        empty={empty}
+      >
         <SelectField
           compact
           label="Container"
@@ -80,7 +116,11 @@ export default function Logs(props: ObjectProps) {
           options={[{ value: "", text: "All" }, ...[...names].map((one) => ({ value: one, text: one }))]}
           onChange={setContainer}
         />
-        <Checkbox label="Previous run" checked={previous !== ""} onChange={(checked) => setPrevious(checked ? "true" : "")} />
+        <Checkbox
+          label="Previous run"
+          checked={previous !== ""}
+          onChange={(checked) => setPrevious(checked ? "true" : "")}
+        />
       </LogView>
     </>
   );
@@ -89,11 +129,21 @@ export default function Logs(props: ObjectProps) {
 function highlight(text: string, pattern: RegExp | undefined): ReactNode {
   if (!pattern) return text;
   const parts = text.split(pattern);
-  return [...parts.slice(0, 2 * MAX_MARKS).map((part, index) => (index % 2 ? <mark key={index}>{part}</mark> : part)), parts.slice(2 * MAX_MARKS).join("")];
+  return [
+    ...parts.slice(0, 2 * MAX_MARKS).map((part, index) => (index % 2 ? <mark key={index}>{part}</mark> : part)),
+    parts.slice(2 * MAX_MARKS).join(""),
+  ];
 }
 
 /** A new `selection` starts with an empty buffer. `children` are further controls. */
-type ViewProps = { name: string; selection: string; sources: readonly LogSource[]; showSource: boolean; empty: ReactNode; children: ReactNode };
+type ViewProps = {
+  name: string;
+  selection: string;
+  sources: readonly LogSource[];
+  showSource: boolean;
+  empty: ReactNode;
+  children: ReactNode;
+};
 
 function LogView({ name, selection, sources, showSource, empty, children }: ViewProps) {
   const { base } = useKube();
@@ -109,14 +159,23 @@ function LogView({ name, selection, sources, showSource, empty, children }: View
   const [frozen, setFrozen] = useState<{ follower: LogFollower; lines: readonly LogLine[] }>();
   const paused = frozen?.follower === follower;
   const lines = paused ? frozen.lines : log.lines;
-  const pattern = useMemo(() => (search ? new RegExp(`(${search.replace(/[.*+?^${}()|[\]\\]/g, "\\$&")})`, "i") : undefined), [search]);
+  const pattern = useMemo(
+    () => (search ? new RegExp(`(${search.replace(/[.*+?^${}()|[\]\\]/g, "\\$&")})`, "i") : undefined),
+    [search],
+  );
   const shown = useMemo(() => (pattern ? lines.filter((line) => pattern.test(line.text)) : lines), [lines, pattern]);
 
   const frame = useRef<HTMLDivElement>(null);
   // Scroll events and renders interleave, so both need the latest values.
   const scroll = useRef({ following: true, top: 0 });
-  const rows = useVirtualizer({ count: shown.length, getScrollElement: () => frame.current, estimateSize: () => 19, overscan: 15 });
-  rows.shouldAdjustScrollPositionOnItemSizeChange = (item) => !scroll.current.following && item.start < (rows.scrollOffset ?? 0);
+  const rows = useVirtualizer({
+    count: shown.length,
+    getScrollElement: () => frame.current,
+    estimateSize: () => 19,
+    overscan: 15,
+  });
+  rows.shouldAdjustScrollPositionOnItemSizeChange = (item) =>
+    !scroll.current.following && item.start < (rows.scrollOffset ?? 0);
   const height = rows.getTotalSize();
   const setPaused = (pause: boolean) => {
     scroll.current.following = !pause;
@@ -139,18 +198,28 @@ function LogView({ name, selection, sources, showSource, empty, children }: View
 
   const save = async () => {
     const query = { timestamps: String(showTime), limitBytes: String(Math.floor(MAX_DOWNLOAD_BYTES / sources.length)) };
-    const read = async (source: LogSource) => `${sources.length > 1 ? `==> ${source.label} <==\n` : ""}${await readLog(base, source, query)}`;
+    const read = async (source: LogSource) =>
+      `${sources.length > 1 ? `==> ${source.label} <==\n` : ""}${await readLog(base, source, query)}`;
     download(`${name}.log`, (await Promise.all(sources.map(read))).join("\n"), "text/plain");
   };
   const onDownload = () => {
     setDownloading(true);
-    void save().catch(showErrorToast).finally(() => setDownloading(false));
+    void save()
+      .catch(showErrorToast)
+      .finally(() => setDownloading(false));
   };
   const isEmpty = sources.length === 0 && lines.length === 0;
   return (
     <>
       <div className="toolbar">
-        <input type="search" aria-label="Search the log" placeholder="Search the log" maxLength={200} value={search} onChange={(event) => setSearch(event.target.value)} />
+        <input
+          type="search"
+          aria-label="Search the log"
+          placeholder="Search the log"
+          maxLength={200}
+          value={search}
+          onChange={(event) => setSearch(event.target.value)}
+        />
         {children}
         <Checkbox label="Timestamps" checked={showTime} onChange={setShowTime} />
         <Checkbox label="Wrap lines" checked={wrap} onChange={setWrap} />
@@ -170,19 +239,38 @@ function LogView({ name, selection, sources, showSource, empty, children }: View
           </Button>
           <span className="hint count">
             {pattern && `${shown.length.toLocaleString()} of `}
-            {log.truncated ? `the last ${MAX_LINES.toLocaleString()}` : lines.length.toLocaleString()} {lines.length === 1 ? "line" : "lines"}
+            {log.truncated ? `the last ${MAX_LINES.toLocaleString()}` : lines.length.toLocaleString()}{" "}
+            {lines.length === 1 ? "line" : "lines"}
           </span>
         </div>
         {/* Screen readers should not announce every new line. */}
-        <div ref={frame} className={`log virtual ${wrap ? "wrap" : ""}`} role="log" aria-label={`Log of ${name}`} aria-live="off" tabIndex={0} onScroll={(event) => onScroll(event.currentTarget)}>
+        <div
+          ref={frame}
+          className={`log virtual ${wrap ? "wrap" : ""}`}
+          role="log"
+          aria-label={`Log of ${name}`}
+          aria-live="off"
+          tabIndex={0}
+          onScroll={(event) => onScroll(event.currentTarget)}
+        >
           <div style={{ height }}>
-            {shown.length === 0 && <div className="log-line quiet-text">{lines.length > 0 ? "No line matches. Download the log to search all of it." : "No output yet."}</div>}
+            {shown.length === 0 && (
+              <div className="log-line quiet-text">
+                {lines.length > 0 ? "No line matches. Download the log to search all of it." : "No output yet."}
+              </div>
+            )}
             {rows.getVirtualItems().map(({ index, start }) => {
               const line = shown[index];
               // Heights are stored by index, so a line that moves gets a new key and is measured again.
               return (
                 line && (
-                  <div key={`${index}/${line.number}`} ref={rows.measureElement} data-index={index} className="log-line" style={{ transform: `translateY(${start}px)` }}>
+                  <div
+                    key={`${index}/${line.number}`}
+                    ref={rows.measureElement}
+                    data-index={index}
+                    className="log-line"
+                    style={{ transform: `translateY(${start}px)` }}
+                  >
                     {showTime && <span className="log-time">{line.order.slice(0, 23)}</span>}
                     {showSource && <span className="log-source">{line.source}</span>}
                     <span>{highlight(line.text || " ", pattern)}</span>

@@ -27,13 +27,52 @@ const GIB = 2 ** 30;
 
 /** The limits that the dialog edits. `key` is the name in a ResourceQuota, and `scale` the size of the field's unit. */
 const LIMITS = [
-  { name: "cpu", key: "requests.cpu", label: "CPU requests", unit: "cores", scale: 1, suffix: "", show: (value: number) => `${Number(value.toFixed(3))} CPU` },
-  { name: "memory", key: "requests.memory", label: "Memory requests", unit: "GiB", scale: GIB, suffix: "Gi", show: bytes },
-  { name: "storage", key: "requests.storage", label: "Volume claims", unit: "GiB", scale: GIB, suffix: "Gi", show: (value: number) => `${bytes(value)} of volumes` },
-  { name: "pods", key: "pods", label: "Pods", unit: "pods", scale: 1, suffix: "", show: (value: number) => `${value} pods` },
+  {
+    name: "cpu",
+    key: "requests.cpu",
+    label: "CPU requests",
+    unit: "cores",
+    scale: 1,
+    suffix: "",
+    show: (value: number) => `${Number(value.toFixed(3))} CPU`,
+  },
+  {
+    name: "memory",
+    key: "requests.memory",
+    label: "Memory requests",
+    unit: "GiB",
+    scale: GIB,
+    suffix: "Gi",
+    show: bytes,
+  },
+  {
+    name: "storage",
+    key: "requests.storage",
+    label: "Volume claims",
+    unit: "GiB",
+    scale: GIB,
+    suffix: "Gi",
+    show: (value: number) => `${bytes(value)} of volumes`,
+  },
+  {
+    name: "pods",
+    key: "pods",
+    label: "Pods",
+    unit: "pods",
+    scale: 1,
+    suffix: "",
+    show: (value: number) => `${value} pods`,
+  },
 ];
 
-const quotaFields: readonly FieldSpec[] = LIMITS.map(({ name, label, unit }) => ({ name, label, type: "number", unit, decimal: name !== "pods", empty: "No limit" }));
+const quotaFields: readonly FieldSpec[] = LIMITS.map(({ name, label, unit }) => ({
+  name,
+  label,
+  type: "number",
+  unit,
+  decimal: name !== "pods",
+  empty: "No limit",
+}));
 
 const nameField: FieldSpec = {
   name: "metadata.name",
@@ -52,10 +91,18 @@ export default function Namespaces({ path }: { path: string }) {
   const entries = useResources<AccessEntry>(can("list_access_entries") ? `${path}/access-entries` : undefined).data;
   const mayShare = can("create_access_entry");
   const columns = useMemo((): Column<string>[] => {
-    const people = (name: string) => (entries ?? []).filter((entry) => entry.namespaces?.includes(name)).map((entry) => `${principalName(entry.principal)} (${entry.policy})`).join(", ");
+    const people = (name: string) =>
+      (entries ?? [])
+        .filter((entry) => entry.namespaces?.includes(name))
+        .map((entry) => `${principalName(entry.principal)} (${entry.policy})`)
+        .join(", ");
     const actions = (name: string) => (
       <>
-        <Link {...links.tab("workloads", { namespace: name })} className="button quiet" aria-label={`Workloads in ${name}`}>
+        <Link
+          {...links.tab("workloads", { namespace: name })}
+          className="button quiet"
+          aria-label={`Workloads in ${name}`}
+        >
           Workloads
         </Link>
         <EditQuota namespace={name} />
@@ -63,7 +110,12 @@ export default function Namespaces({ path }: { path: string }) {
       </>
     );
     return [
-      { title: "Name", width: 12, value: (name) => name, cell: (name) => (isComplete ? <Link {...links.object("namespaces", { name })}>{name}</Link> : name) },
+      {
+        title: "Name",
+        width: 12,
+        value: (name) => name,
+        cell: (name) => (isComplete ? <Link {...links.object("namespaces", { name })}>{name}</Link> : name),
+      },
       { title: "Quota", width: 20, cell: (name) => <QuotaSummary namespace={name} /> },
       ...(entries ? [{ title: "Shared with", width: 18, value: people }] : []),
       { title: "", width: 21, cell: actions },
@@ -71,14 +123,42 @@ export default function Namespaces({ path }: { path: string }) {
   }, [entries, isComplete, mayShare]);
 
   const create = async (_: Json, namespace: Json) => {
-    const created = await kube.request("/api/v1/namespaces", { method: "POST", body: { apiVersion: "v1", kind: "Namespace", ...namespace } });
+    const created = await kube.request("/api/v1/namespaces", {
+      method: "POST",
+      body: { apiVersion: "v1", kind: "Namespace", ...namespace },
+    });
     showToast(`Created the namespace ${created.metadata.name}`);
   };
-  const trigger = <Button variant="primary" icon="plus">Create namespace</Button>;
+  const trigger = (
+    <Button variant="primary" icon="plus">
+      Create namespace
+    </Button>
+  );
   return (
     <>
-      <Heading title="Namespaces" actions={canEverywhere("create", "", "namespaces") && <EditDialog title="Create a namespace" trigger={trigger} submit="Create" fields={[nameField]} object={{}} onSave={create} />} />
-      <DataTable label="Namespaces" rows={names} columns={columns} id={(name) => name} filterParam="q" empty={<Loading label="namespaces" />} />
+      <Heading
+        title="Namespaces"
+        actions={
+          canEverywhere("create", "", "namespaces") && (
+            <EditDialog
+              title="Create a namespace"
+              trigger={trigger}
+              submit="Create"
+              fields={[nameField]}
+              object={{}}
+              onSave={create}
+            />
+          )
+        }
+      />
+      <DataTable
+        label="Namespaces"
+        rows={names}
+        columns={columns}
+        id={(name) => name}
+        filterParam="q"
+        empty={<Loading label="namespaces" />}
+      />
     </>
   );
 }
@@ -93,11 +173,16 @@ function QuotaSummary({ namespace }: { namespace: string }) {
   const parts = useQuotas(namespace).flatMap(({ spec, status }) =>
     Object.entries<string>(spec?.hard ?? {}).map(([key, text]) => {
       const limit = LIMITS.find((one) => one.key === key);
-      const used = quantity(text) > 0 ? ` (${Math.round((100 * quantity(status?.used?.[key])) / quantity(text))} % used)` : "";
+      const used =
+        quantity(text) > 0 ? ` (${Math.round((100 * quantity(status?.used?.[key])) / quantity(text))} % used)` : "";
       return `${limit ? limit.show(quantity(text)) : `${text} ${key}`}${used}`;
     }),
   );
-  return parts.length === 0 ? <span className="quiet-text">None</span> : <span title={parts.join(", ")}>{parts.join(", ")}</span>;
+  return parts.length === 0 ? (
+    <span className="quiet-text">None</span>
+  ) : (
+    <span title={parts.join(", ")}>{parts.join(", ")}</span>
+  );
 }
 
 /** Edits the namespace's first ResourceQuota without scopes, or creates one. Its other limits stay. */
@@ -106,18 +191,41 @@ function EditQuota({ namespace }: { namespace: string }) {
   const quota = useQuotas(namespace).find(({ spec }) => !spec?.scopes && !spec?.scopeSelector);
   if (!useCan(namespace)(quota ? "patch" : "create", "", "resourcequotas")) return null;
 
-  const limits = Object.fromEntries(LIMITS.map(({ name, key, scale }) => [name, quota?.spec?.hard?.[key] && quantity(quota.spec.hard[key]) / scale]));
+  const limits = Object.fromEntries(
+    LIMITS.map(({ name, key, scale }) => [name, quota?.spec?.hard?.[key] && quantity(quota.spec.hard[key]) / scale]),
+  );
   const save = async (patch: Json) => {
     const changed = LIMITS.filter(({ name }) => name in patch);
     if (changed.length === 0) return;
-    const spec = { hard: Object.fromEntries(changed.map(({ name, key, suffix }) => [key, patch[name] === null ? null : `${String(patch[name])}${suffix}`])) };
-    if (quota) await kube.request(resourcePath(QUOTAS, namespace, quota.metadata.name), { method: "PATCH", body: { spec } });
-    else await kube.request(resourcePath(QUOTAS, namespace), { method: "POST", body: { apiVersion: "v1", kind: "ResourceQuota", metadata: { name: "quota" }, spec } });
+    const spec = {
+      hard: Object.fromEntries(
+        changed.map(({ name, key, suffix }) => [key, patch[name] === null ? null : `${String(patch[name])}${suffix}`]),
+      ),
+    };
+    if (quota)
+      await kube.request(resourcePath(QUOTAS, namespace, quota.metadata.name), { method: "PATCH", body: { spec } });
+    else
+      await kube.request(resourcePath(QUOTAS, namespace), {
+        method: "POST",
+        body: { apiVersion: "v1", kind: "ResourceQuota", metadata: { name: "quota" }, spec },
+      });
     showToast(`Saved the quota of ${namespace}`);
   };
   return (
-    <EditDialog title={`Quota of ${namespace}`} trigger={<Button variant="quiet" icon="gauge" aria-label={`Quota of ${namespace}`}>Quota</Button>} fields={quotaFields} object={limits} onSave={save}>
-      <p className="hint">With a limit on CPU or memory, a new pod is refused unless it requests that resource. Running pods stay.</p>
+    <EditDialog
+      title={`Quota of ${namespace}`}
+      trigger={
+        <Button variant="quiet" icon="gauge" aria-label={`Quota of ${namespace}`}>
+          Quota
+        </Button>
+      }
+      fields={quotaFields}
+      object={limits}
+      onSave={save}
+    >
+      <p className="hint">
+        With a limit on CPU or memory, a new pod is refused unless it requests that resource. Running pods stay.
+      </p>
     </EditDialog>
   );
 }

@@ -18,10 +18,21 @@ import { objectViews } from "./views";
 import { WithResource } from "./WithResource";
 
 export function ObjectPage() {
-  const { resource: id, namespace, name } = useParams({ from: "/app/o/$org/clusters/$cluster/resources/$resource/$namespace/$name" });
+  const {
+    resource: id,
+    namespace,
+    name,
+  } = useParams({ from: "/app/o/$org/clusters/$cluster/resources/$resource/$namespace/$name" });
   return (
     <WithResource id={id}>
-      {(resource) => <Page key={`${id}/${namespace}/${name}`} resource={resource} namespace={namespace === NO_NAMESPACE ? undefined : namespace} name={name} />}
+      {(resource) => (
+        <Page
+          key={`${id}/${namespace}/${name}`}
+          resource={resource}
+          namespace={namespace === NO_NAMESPACE ? undefined : namespace}
+          name={name}
+        />
+      )}
     </WithResource>
   );
 }
@@ -31,15 +42,22 @@ function Page({ resource, namespace, name }: { resource: ApiResource; namespace:
   const links = useLinks();
   const watched = useObject(resource, namespace, name);
   const listed = watched.items.find((one) => one.metadata.name === name);
-  const object = useMemo(() => listed && { ...listed, apiVersion: resource.apiVersion, kind: resource.kind }, [listed, resource]);
+  const object = useMemo(
+    () => listed && { ...listed, apiVersion: resource.apiVersion, kind: resource.kind },
+    [listed, resource],
+  );
   const { mayReadHistory } = useCluster();
   const access = { can: useCan(namespace), mayReadHistory };
-  const views = objectViews.filter((one) => (one.resources?.includes(resource.id) ?? true) && (one.needs?.(access) ?? true));
+  const views = objectViews.filter(
+    (one) => (one.resources?.includes(resource.id) ?? true) && (one.needs?.(access) ?? true),
+  );
   const [slug] = useSearchParam("view");
   const view = views.find((one) => one.slug === slug) ?? views[0];
   const drain = useDrain(name);
   // The key closes open dialogs if the object is replaced by another with the same name.
-  const actions = object && !revision && <Actions key={object.metadata.uid} resource={resource} object={object} onDrain={drain.start} />;
+  const actions = object && !revision && (
+    <Actions key={object.metadata.uid} resource={resource} object={object} onDrain={drain.start} />
+  );
   const missing = (
     <Empty title={`${resource.kind} ${name} does not exist`}>
       <p>It may have been deleted or replaced.</p>
@@ -52,7 +70,15 @@ function Page({ resource, namespace, name }: { resource: ApiResource; namespace:
   );
   return (
     <>
-      <Heading title={name} above={<Link {...links.list(resource.id)} activeOptions={{ exact: true }}>All {pluralTitle(resource)}</Link>} actions={actions}>
+      <Heading
+        title={name}
+        above={
+          <Link {...links.list(resource.id)} activeOptions={{ exact: true }}>
+            All {pluralTitle(resource)}
+          </Link>
+        }
+        actions={actions}
+      >
         {object && <ObjectState resource={resource.id} object={object} />}
         {namespace && <span className="label">{namespace}</span>}
       </Heading>
@@ -60,12 +86,19 @@ function Page({ resource, namespace, name }: { resource: ApiResource; namespace:
       <Collection of={watched} label={name} empty={missing}>
         <nav className="tabs" aria-label={`Views of ${name}`}>
           {views.map((one) => (
-            <Link key={one.slug} {...links.object(resource.id, { namespace, name }, { view: one.slug })} aria-current={one === view ? "page" : undefined} replace>
+            <Link
+              key={one.slug}
+              {...links.object(resource.id, { namespace, name }, { view: one.slug })}
+              aria-current={one === view ? "page" : undefined}
+              replace
+            >
               {one.title}
             </Link>
           ))}
         </nav>
-        <Suspense fallback={<Loading label="the page" />}>{object && view && <view.View key={object.metadata.uid} resource={resource} object={object} />}</Suspense>
+        <Suspense fallback={<Loading label="the page" />}>
+          {object && view && <view.View key={object.metadata.uid} resource={resource} object={object} />}
+        </Suspense>
       </Collection>
     </>
   );

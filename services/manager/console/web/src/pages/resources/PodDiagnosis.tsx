@@ -12,7 +12,8 @@ import { CopyBlock, Note } from "../../ui/basics";
 import { useCluster } from "../cluster/context";
 import { useLinks } from "../cluster/links";
 
-const controllerOf = (object: KubeObject | undefined) => object?.metadata.ownerReferences?.find((one) => one.controller);
+const controllerOf = (object: KubeObject | undefined) =>
+  object?.metadata.ownerReferences?.find((one) => one.controller);
 
 /** Returns the object whose template the pod was made from, such as its Deployment, or else the pod itself. */
 function useTopOwner(pod: Pod): { id: string; kind: string; name: string } {
@@ -20,12 +21,17 @@ function useTopOwner(pod: Pod): { id: string; kind: string; name: string } {
   const [can, resources] = [useCan(namespace), useDiscovery().data ?? []];
   const parent = controllerOf(pod);
   const type = parent && findKind(resources, parent);
-  const mayHaveOwner = parent && type && ["replicasets.apps", "jobs.batch"].includes(type.id) && can("list", type.group, type.plural);
+  const mayHaveOwner =
+    parent && type && ["replicasets.apps", "jobs.batch"].includes(type.id) && can("list", type.group, type.plural);
   const selector = encodeURIComponent(`metadata.name=${parent?.name.replace(/[\\,=]/g, "\\$&")}`);
-  const parents = useCollection(mayHaveOwner ? `${resourcePath(type, namespace)}?fieldSelector=${selector}` : undefined);
+  const parents = useCollection(
+    mayHaveOwner ? `${resourcePath(type, namespace)}?fieldSelector=${selector}` : undefined,
+  );
   const top = controllerOf(parents.items[0]) ?? parent;
   const topType = top && findKind(resources, top);
-  return top && topType?.namespaced ? { id: topType.id, kind: topType.kind, name: top.name } : { id: "pods", kind: "Pod", name };
+  return top && topType?.namespaced
+    ? { id: topType.id, kind: topType.kind, name: top.name }
+    : { id: "pods", kind: "Pod", name };
 }
 
 /** Renders nothing for a healthy pod. */
@@ -33,9 +39,15 @@ export function PodDiagnosis({ pod }: { pod: Pod }): ReactNode {
   const { namespace, uid } = pod.metadata;
   const [kube, links, can] = [useKube(), useLinks(), useCan(namespace)];
   const seesNodes = useCluster().ownNamespaces.length === 0;
-  const isHealthy = pod.status?.phase === "Succeeded" || pod.status?.conditions?.some((one) => one.type === "Ready" && one.status === "True");
+  const isHealthy =
+    pod.status?.phase === "Succeeded" ||
+    pod.status?.conditions?.some((one) => one.type === "Ready" && one.status === "True");
   const eventsPath = resourcePath({ group: "", version: "v1", plural: "events", namespaced: true }, namespace);
-  const events = useCollection<Event>(!isHealthy && can("list", "", "events") ? `${eventsPath}?fieldSelector=${encodeURIComponent(`involvedObject.uid=${uid}`)}` : undefined);
+  const events = useCollection<Event>(
+    !isHealthy && can("list", "", "events")
+      ? `${eventsPath}?fieldSelector=${encodeURIComponent(`involvedObject.uid=${uid}`)}`
+      : undefined,
+  );
   const diagnosis = diagnosePod(pod, events.items);
   const owner = useTopOwner(pod);
   const container = diagnosis?.container;
@@ -44,7 +56,8 @@ export function PodDiagnosis({ pod }: { pod: Pod }): ReactNode {
   const source = (current?.running && logSources([pod], container ?? "", true)[0]) || current;
   const output = useQuery({
     queryKey: ["last-lines", kube.base, source?.key, source?.version],
-    queryFn: ({ signal }) => (source ? readLog(kube.base, source, { tailLines: "10", limitBytes: "8192" }, signal) : ""),
+    queryFn: ({ signal }) =>
+      source ? readLog(kube.base, source, { tailLines: "10", limitBytes: "8192" }, signal) : "",
     enabled: source !== undefined,
     placeholderData: (previous) => previous,
     retry: false,
@@ -59,7 +72,14 @@ export function PodDiagnosis({ pod }: { pod: Pod }): ReactNode {
       {lastLines && <CopyBlock text={lastLines} label="the last lines of the log" />}
       <div className="toolbar">
         {source && (
-          <Link {...links.object("pods", pod.metadata, { view: "logs", container, previous: source === current ? undefined : "true" })} className="button">
+          <Link
+            {...links.object("pods", pod.metadata, {
+              view: "logs",
+              container,
+              previous: source === current ? undefined : "true",
+            })}
+            className="button"
+          >
             Read the log
           </Link>
         )}

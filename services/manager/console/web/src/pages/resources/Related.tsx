@@ -23,7 +23,9 @@ const MAX_REFERENCES = 100;
 export function References({ resource, object }: ObjectProps) {
   const links = useLinks();
   const { namespace, name, ownerReferences = [] } = object.metadata;
-  const owners = ownerReferences.map((owner): Reference => ({ apiVersion: owner.apiVersion ?? "", kind: owner.kind, namespace, name: owner.name }));
+  const owners = ownerReferences.map(
+    (owner): Reference => ({ apiVersion: owner.apiVersion ?? "", kind: owner.kind, namespace, name: owner.name }),
+  );
   const named = references(resource.id, object);
   const row = (term: string, list: readonly Reference[]): Fact => [
     term,
@@ -35,10 +37,17 @@ export function References({ resource, object }: ObjectProps) {
       ))}
     </span>,
   ];
-  const rows = [...new Set(named.map((one) => one.kind))].map((kind) => row(kind === "PersistentVolumeClaim" ? "Volume claim" : kind, named.filter((one) => one.kind === kind)));
+  const rows = [...new Set(named.map((one) => one.kind))].map((kind) =>
+    row(
+      kind === "PersistentVolumeClaim" ? "Volume claim" : kind,
+      named.filter((one) => one.kind === kind),
+    ),
+  );
   if (owners.length > 0) rows.unshift(row("Owner", owners));
-  if (resource.id === "customresourcedefinitions.apiextensions.k8s.io") rows.push(["Objects", <Link {...links.list(name)}>All {name}</Link>]);
-  if (resource.id === "namespaces") rows.push(["Objects", <Link {...links.list("pods", { namespace: name })}>Pods in {name}</Link>]);
+  if (resource.id === "customresourcedefinitions.apiextensions.k8s.io")
+    rows.push(["Objects", <Link {...links.list(name)}>All {name}</Link>]);
+  if (resource.id === "namespaces")
+    rows.push(["Objects", <Link {...links.list("pods", { namespace: name })}>Pods in {name}</Link>]);
   if (rows.length === 0) return null;
   return (
     <Card title="Related objects">
@@ -58,7 +67,10 @@ const serviceColumns: readonly Column<AnyObject>[] = [
 export function Services({ resource, object }: ObjectProps) {
   const template = podTemplate(resource.id, object);
   const { items } = useSideCollection(template && "services", object.metadata.namespace);
-  const rows = useMemo(() => items.filter((service) => selects(service, template?.metadata?.labels)), [items, template]);
+  const rows = useMemo(
+    () => items.filter((service) => selects(service, template?.metadata?.labels)),
+    [items, template],
+  );
   if (rows.length === 0) return null;
   return (
     <Card title="Services">
@@ -82,14 +94,28 @@ export function Pods({ resource, object }: ObjectProps) {
   const can = useCan(namespace);
   const used = ["configmaps", "secrets", "persistentvolumeclaims"].includes(resource.id);
   const labelSelector = resource.id === "services" ? selectorText({ matchLabels: object.spec?.selector ?? {} }) : "";
-  const query = resource.id === "nodes" ? { fieldSelector: `spec.nodeName=${name}` } : labelSelector ? { labelSelector } : undefined;
+  const query =
+    resource.id === "nodes"
+      ? { fieldSelector: `spec.nodeName=${name}` }
+      : labelSelector
+        ? { labelSelector }
+        : undefined;
   const pods = useSideCollection(query || used ? "pods" : undefined, namespace, query);
   const rows = useMemo(
-    () => (used ? pods.items.filter((pod) => references("pods", pod).some((one) => one.kind === resource.kind && one.name === name)) : pods.items),
+    () =>
+      used
+        ? pods.items.filter((pod) =>
+            references("pods", pod).some((one) => one.kind === resource.kind && one.name === name),
+          )
+        : pods.items,
     [pods.items, used, resource, name],
   );
   if (rows.length === 0 && !(labelSelector && pods.phase === "live" && can("list", "", "pods"))) return null;
-  const empty = <Empty title="No pod matches the selector">The Service has nowhere to send traffic. Compare its selector with the labels of your pods.</Empty>;
+  const empty = (
+    <Empty title="No pod matches the selector">
+      The Service has nowhere to send traffic. Compare its selector with the labels of your pods.
+    </Empty>
+  );
   return (
     <Card title={used ? "Used by" : "Pods"}>
       <DataTable label="Pods" rows={rows} columns={podColumns} id={keyOf} empty={empty} />
@@ -105,7 +131,11 @@ export function OwnerTree({ rows, current }: { rows: readonly TreeRow[]; current
   const columns = useMemo((): Column<TreeRow>[] => {
     const name = ({ resource, object, depth }: TreeRow) => (
       <span style={{ paddingLeft: `${Math.max(0, depth - 1) * 1.2}rem` }}>
-        {depth > 0 && <span className="tree-branch" role="img" aria-label={`Level ${depth + 1}`}>└</span>}
+        {depth > 0 && (
+          <span className="tree-branch" role="img" aria-label={`Level ${depth + 1}`}>
+            └
+          </span>
+        )}
         {object.metadata.uid === current ? object.metadata.name : <NameLink resource={resource} object={object} />}
       </span>
     );
@@ -113,7 +143,11 @@ export function OwnerTree({ rows, current }: { rows: readonly TreeRow[]; current
     return [
       { title: "Name", width: 20, cell: name },
       { title: "Kind", cell: (row) => types?.find((one) => one.id === row.resource)?.kind },
-      { title: "Status", width: 12, cell: ({ resource, object }) => <ObjectState resource={resource} object={object} /> },
+      {
+        title: "Status",
+        width: 12,
+        cell: ({ resource, object }) => <ObjectState resource={resource} object={object} />,
+      },
       { title: "Ready", width: 6, cell: ({ resource, object }) => readyCount(resource, object) },
       age,
     ];

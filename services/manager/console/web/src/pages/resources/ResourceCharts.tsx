@@ -38,8 +38,17 @@ function Charts({ of, namespace, name }: Props) {
 function lines(samples: readonly Sample[], key: "cpu" | "memory") {
   const times = samples.map(({ time }) => time);
   const latest = samples.at(-1)?.heaviest ?? [];
-  const names = latest.length < 2 ? [] : latest.toSorted((a, b) => b[key] - a[key]).slice(0, MAX_LINES).map(({ name }) => name);
-  const line = (label: string, value: (sample: Sample) => number | undefined) => ({ label, values: [null, ...samples.map((sample) => value(sample) ?? null)] });
+  const names =
+    latest.length < 2
+      ? []
+      : latest
+          .toSorted((a, b) => b[key] - a[key])
+          .slice(0, MAX_LINES)
+          .map(({ name }) => name);
+  const line = (label: string, value: (sample: Sample) => number | undefined) => ({
+    label,
+    values: [null, ...samples.map((sample) => value(sample) ?? null)],
+  });
   return {
     times: [Math.min(Math.min(...times) - 1, Math.max(...times) - MIN_SPAN_SECONDS), ...times],
     series: [

@@ -29,7 +29,14 @@ export function ResourceList() {
 }
 
 /** The console computes the status of these types, which needs whole objects. Other lists load only metadata, and so no Secret values. */
-const COMPUTED_STATUS = ["pods", "deployments.apps", "statefulsets.apps", "daemonsets.apps", "jobs.batch", "cronjobs.batch"];
+const COMPUTED_STATUS = [
+  "pods",
+  "deployments.apps",
+  "statefulsets.apps",
+  "daemonsets.apps",
+  "jobs.batch",
+  "cronjobs.batch",
+];
 /** A custom resource can declare any number of columns. */
 const MAX_COLUMNS = 20;
 /** The number of rows that decide the width of a column. */
@@ -41,7 +48,11 @@ function printedColumn({ name }: TableColumn, index: number, sample: readonly An
     return typeof cell === "number" ? cell : textOf(cell).replace(/^<(none|unset)>$/, "");
   };
   if (["Status", "State", "Phase"].includes(name)) {
-    return { title: name, value, cell: (object) => value(object) !== "" && <Badge tone={wordTone(String(value(object)))}>{value(object)}</Badge> };
+    return {
+      title: name,
+      value,
+      cell: (object) => value(object) !== "" && <Badge tone={wordTone(String(value(object)))}>{value(object)}</Badge>,
+    };
   }
   const characters = Math.max(name.length + 2, ...sample.map((object) => String(value(object)).length));
   return { title: name, value, width: Math.min(22, Math.ceil(1.6 + characters * 0.55)) };
@@ -54,10 +65,13 @@ function RelatedTypes({ current }: { current: ApiResource }) {
   const canList = useCanList(useNamespace());
   const served = useDiscovery().data ?? [];
   const page = locate(clusterSections, `resources/${current.id}`)?.page;
-  const types = [page?.path, ...(page?.also ?? [])].flatMap((path) => served.filter((type) => path === `resources/${type.id}` && canList(type)));
+  const types = [page?.path, ...(page?.also ?? [])].flatMap((path) =>
+    served.filter((type) => path === `resources/${type.id}` && canList(type)),
+  );
   if (types.length < 2) return null;
 
-  const open = (title: string) => void navigate(links.list(types.find((type) => pluralTitle(type) === title)?.id ?? current.id));
+  const open = (title: string) =>
+    void navigate(links.list(types.find((type) => pluralTitle(type) === title)?.id ?? current.id));
   return (
     <div className="toolbar">
       <Segmented label="Type" options={types.map(pluralTitle)} value={pluralTitle(current)} onChange={open} />
@@ -71,14 +85,32 @@ function Objects({ resource }: { resource: ApiResource }) {
   const links = useLinks();
   const can = useCan(namespace);
   const computed = COMPUTED_STATUS.includes(resource.id);
-  const objects = useCollection(resourcePath(resource, namespace), { table: true, metadataOnly: !computed, watch: resource.verbs.includes("watch") });
+  const objects = useCollection(resourcePath(resource, namespace), {
+    table: true,
+    metadataOnly: !computed,
+    watch: resource.verbs.includes("watch"),
+  });
   const title = pluralTitle(resource);
 
   const [status, setStatus] = useSearchParam("status");
   const statusOf = (object: AnyObject) => objectStatus(resource.id, object)?.text ?? "";
-  const rows = useMemo(() => objects.items.filter((object) => !status || statusOf(object) === status).sort(compareNames), [objects.items, status]);
-  const statuses = useMemo(() => (computed ? plainOptions([...objects.items.map(statusOf), status].filter(Boolean).sort()) : []), [objects.items, status]);
-  const statusFilter = computed && <SelectField compact label="Status" options={[{ value: "", text: "Any" }, ...statuses]} value={status} onChange={setStatus} />;
+  const rows = useMemo(
+    () => objects.items.filter((object) => !status || statusOf(object) === status).sort(compareNames),
+    [objects.items, status],
+  );
+  const statuses = useMemo(
+    () => (computed ? plainOptions([...objects.items.map(statusOf), status].filter(Boolean).sort()) : []),
+    [objects.items, status],
+  );
+  const statusFilter = computed && (
+    <SelectField
+      compact
+      label="Status"
+      options={[{ value: "", text: "Any" }, ...statuses]}
+      value={status}
+      onChange={setStatus}
+    />
+  );
 
   // The widths do not follow later changes of the rows, which would make the table jump.
   const podColumns = usePodColumns(resource.id === "pods", namespace);
@@ -88,11 +120,23 @@ function Objects({ resource }: { resource: ApiResource }) {
 
     const omitted = ["Name", "Namespace", "Age", "Created At", ...(computed ? ["Status", "Suspend", "Timezone"] : [])];
     const sample = objects.items.slice(0, SAMPLED_ROWS);
-    const printed = (objects.columns ?? []).flatMap((column, index) => (column.priority || omitted.includes(column.name) ? [] : [printedColumn(column, index, sample)]));
+    const printed = (objects.columns ?? []).flatMap((column, index) =>
+      column.priority || omitted.includes(column.name) ? [] : [printedColumn(column, index, sample)],
+    );
     const state = computed ? [stateColumn(resource.id)] : [];
-    const actions: Column<AnyObject> = { title: "", width: 14, cell: (object) => <CronJobActions quiet resource={resource} object={object} /> };
+    const actions: Column<AnyObject> = {
+      title: "",
+      width: 14,
+      cell: (object) => <CronJobActions quiet resource={resource} object={object} />,
+    };
     const isCronJob = resource.id === "cronjobs.batch";
-    return [{ ...nameColumn(resource.id), ...(isCronJob && { width: 12 }) }, ...state, ...place, ...printed.slice(0, MAX_COLUMNS), isCronJob ? actions : createdColumn];
+    return [
+      { ...nameColumn(resource.id), ...(isCronJob && { width: 12 }) },
+      ...state,
+      ...place,
+      ...printed.slice(0, MAX_COLUMNS),
+      isCronJob ? actions : createdColumn,
+    ];
   }, [resource, namespace, podColumns, objects.columns, objects.items.length === 0]);
 
   const create = resource.verbs.includes("create") && can("create", resource.group, resource.plural) && (
@@ -125,7 +169,11 @@ function Objects({ resource }: { resource: ApiResource }) {
           keywords={labelText}
           filterParam="q"
           toolbar={statusFilter}
-          selection={mayDelete ? (chosen, clear) => <DeleteSelected resource={resource} objects={chosen} onDeleted={clear} /> : undefined}
+          selection={
+            mayDelete
+              ? (chosen, clear) => <DeleteSelected resource={resource} objects={chosen} onDeleted={clear} />
+              : undefined
+          }
           empty={status && <Empty title={`No ${title} have the status ${status}`} />}
         />
       </Collection>

@@ -15,15 +15,23 @@ export default function Shell({ object }: ObjectProps) {
   const pod = object as Pod;
   const { namespace, name, annotations } = pod.metadata;
   const can = useCan(namespace);
-  const [chosen, choose] = useState(annotations?.["kubectl.kubernetes.io/default-container"] ?? pod.spec?.containers?.[0]?.name);
+  const [chosen, choose] = useState(
+    annotations?.["kubectl.kubernetes.io/default-container"] ?? pod.spec?.containers?.[0]?.name,
+  );
   // The command is not in the URL, because a link must not be able to run one.
   const [session, setSession] = useState({ number: 0, command: DEFAULT_COMMAND });
   if (!can("create", "", "pods/exec") || !can("get", "", "pods/exec")) {
     // Every user has this permission, so it is missing only while the rules load.
     if (!can("create", "authorization.k8s.io", "selfsubjectrulesreviews")) return <Loading label="the shell" />;
-    return <Empty title="You may not open a shell here">Ask an admin for edit access to {namespace}, which includes get and create on pods/exec.</Empty>;
+    return (
+      <Empty title="You may not open a shell here">
+        Ask an admin for edit access to {namespace}, which includes get and create on pods/exec.
+      </Empty>
+    );
   }
-  const running = [...(pod.status?.containerStatuses ?? []), ...(pod.status?.initContainerStatuses ?? [])].filter((one) => one.state?.running).map((one) => one.name);
+  const running = [...(pod.status?.containerStatuses ?? []), ...(pod.status?.initContainerStatuses ?? [])]
+    .filter((one) => one.state?.running)
+    .map((one) => one.name);
   const container = running.find((one) => one === chosen) ?? running[0];
   if (!container) {
     return (
@@ -46,7 +54,13 @@ export default function Shell({ object }: ObjectProps) {
           reconnect(new FormData(event.currentTarget));
         }}
       >
-        <SelectField compact label="Container" value={container} options={running.map((one) => ({ value: one, text: one }))} onChange={choose} />
+        <SelectField
+          compact
+          label="Container"
+          value={container}
+          options={running.map((one) => ({ value: one, text: one }))}
+          onChange={choose}
+        />
         <label className="check">
           Command
           <input name="command" aria-label="Command" placeholder="bash or sh" autoComplete="off" spellCheck={false} />
@@ -55,7 +69,12 @@ export default function Shell({ object }: ObjectProps) {
           Reconnect
         </Button>
       </form>
-      <Session key={`${container}/${session.number}`} path={podPath(namespace, name)} container={container} command={session.command} />
+      <Session
+        key={`${container}/${session.number}`}
+        path={podPath(namespace, name)}
+        container={container}
+        command={session.command}
+      />
     </>
   );
 }
@@ -66,8 +85,17 @@ function Session({ path, container, command }: { path: string; container: string
   const [end, onEnd] = useState<string>();
   return (
     <div className="stack">
-      {end ? <Note tone="busy">{end}</Note> : <p role="status">{isOpen ? <Badge tone="good">Connected</Badge> : <Badge tone="busy">Connecting</Badge>}</p>}
-      <Terminal label={`Shell in ${container}`} connect={(terminal) => exec(`${base}${path}`, terminal, { container, command, onOpen: () => setOpen(true), onEnd })} />
+      {end ? (
+        <Note tone="busy">{end}</Note>
+      ) : (
+        <p role="status">{isOpen ? <Badge tone="good">Connected</Badge> : <Badge tone="busy">Connecting</Badge>}</p>
+      )}
+      <Terminal
+        label={`Shell in ${container}`}
+        connect={(terminal) =>
+          exec(`${base}${path}`, terminal, { container, command, onOpen: () => setOpen(true), onEnd })
+        }
+      />
     </div>
   );
 }

@@ -41,7 +41,17 @@ export default function Types() {
     <>
       <Heading title="All resources" actions={actions} />
       <Loaded query={discovery} label="the resource types">
-        {() => <DataTable label="Resource types" rows={rows} columns={columns} id={idOf} keywords={idOf} filterParam="q" empty={null} />}
+        {() => (
+          <DataTable
+            label="Resource types"
+            rows={rows}
+            columns={columns}
+            id={idOf}
+            keywords={idOf}
+            filterParam="q"
+            empty={null}
+          />
+        )}
       </Loaded>
     </>
   );

@@ -18,12 +18,29 @@ import { useLinks } from "../cluster/links";
 import { NamespaceSelect, useNamespace } from "../cluster/NamespaceSelect";
 
 const columns: readonly Column<WorkloadRow>[] = [
-  { title: "Name", width: 12, value: ({ object }) => object.metadata.name, cell: (row) => <NameLink resource={row.resource} object={row.object} /> },
-  { title: "Status", width: 12, value: ({ status }) => status?.text ?? "", cell: ({ status }) => status && <StatusBadge of={status} /> },
+  {
+    title: "Name",
+    width: 12,
+    value: ({ object }) => object.metadata.name,
+    cell: (row) => <NameLink resource={row.resource} object={row.object} />,
+  },
+  {
+    title: "Status",
+    width: 12,
+    value: ({ status }) => status?.text ?? "",
+    cell: ({ status }) => status && <StatusBadge of={status} />,
+  },
   { title: "Ready", width: 5, value: ({ resource, object }) => readyCount(resource, object) },
   { title: "Kind", width: 8, value: ({ kind }) => kind },
   { title: "Namespace", width: 8, value: ({ object }) => object.metadata.namespace ?? "" },
-  { title: "Images", width: 13, value: ({ resource, object }) => recordsOf(podTemplate(resource, object)?.spec?.containers).map((one) => one.image).join(", ") },
+  {
+    title: "Images",
+    width: 13,
+    value: ({ resource, object }) =>
+      recordsOf(podTemplate(resource, object)?.spec?.containers)
+        .map((one) => one.image)
+        .join(", "),
+  },
   ageColumn(({ object }) => object.metadata.creationTimestamp),
 ];
 
@@ -32,7 +49,8 @@ const keywords = ({ object }: WorkloadRow) => labelText(object);
 
 /** Watches the workloads of all kinds in a namespace, or in all. They are sorted by name. */
 export function useWorkloads(namespace: string | undefined): Snapshot<WorkloadRow> {
-  const path = (group: string, plural: string) => resourcePath({ group, version: "v1", plural, namespaced: true }, namespace);
+  const path = (group: string, plural: string) =>
+    resourcePath({ group, version: "v1", plural, namespaced: true }, namespace);
   const lists = {
     "deployments.apps": useCollection(path("apps", "deployments")),
     "statefulsets.apps": useCollection(path("apps", "statefulsets")),
@@ -68,7 +86,11 @@ export function DeployButton({ variant }: { variant: "plain" | "primary" }) {
 export default function Workloads() {
   const namespace = useNamespace();
   const all = useWorkloads(namespace);
-  const empty = <Empty title={namespace ? `No workloads in ${namespace}` : "No workloads yet"}>Deployments, Jobs and other workloads appear here when they are created.</Empty>;
+  const empty = (
+    <Empty title={namespace ? `No workloads in ${namespace}` : "No workloads yet"}>
+      Deployments, Jobs and other workloads appear here when they are created.
+    </Empty>
+  );
   const actions = (
     <>
       <NamespaceSelect />
@@ -79,7 +101,15 @@ export default function Workloads() {
     <>
       <Heading title="Workloads" actions={actions} />
       <Collection of={all} label="workloads" empty={empty}>
-        <DataTable label="Workloads" rows={all.items} columns={columns} id={idOf} keywords={keywords} filterParam="q" empty={null} />
+        <DataTable
+          label="Workloads"
+          rows={all.items}
+          columns={columns}
+          id={idOf}
+          keywords={keywords}
+          filterParam="q"
+          empty={null}
+        />
       </Collection>
     </>
   );

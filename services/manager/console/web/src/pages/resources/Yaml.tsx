@@ -36,7 +36,11 @@ export default function Yaml({ resource, object }: ObjectProps) {
   ) : (
     <>
       <CopyButton text={text} label="the YAML" />
-      <Button variant="quiet" icon="download" onClick={() => download(`${object.metadata.name}.yaml`, text, "application/yaml")}>
+      <Button
+        variant="quiet"
+        icon="download"
+        onClick={() => download(`${object.metadata.name}.yaml`, text, "application/yaml")}
+      >
         Download
       </Button>
     </>

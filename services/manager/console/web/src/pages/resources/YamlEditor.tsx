@@ -25,11 +25,19 @@ const MAX_LISTED_PROBLEMS = 5;
 /** Loads the schemas that `text` needs. One that fails to load is left out, because the dry run checks as well. */
 async function loadSchemas(kube: KubeCluster, text: string): Promise<Schemas> {
   const load = <T,>(path: string) =>
-    queryClient.fetchQuery({ queryKey: ["openapi", kube.base, path], queryFn: () => kube.request<T>(path).catch(() => null), staleTime: SCHEMA_STALE_MS, structuralSharing: false });
+    queryClient.fetchQuery({
+      queryKey: ["openapi", kube.base, path],
+      queryFn: () => kube.request<T>(path).catch(() => null),
+      staleTime: SCHEMA_STALE_MS,
+      structuralSharing: false,
+    });
   const index = await load<{ paths?: object }>("/openapi/v3");
   const entries = [...new Set(topLevelValues(text, "apiVersion"))].slice(0, MAX_SCHEMAS).map(async (apiVersion) => {
     const path = [apiVersion.includes("/") ? "apis" : "api", ...apiVersion.split("/")].map(segment).join("/");
-    const document = path in (index?.paths ?? {}) ? await load<{ components?: { schemas?: Definitions } }>(`/openapi/v3/${path}`) : undefined;
+    const document =
+      path in (index?.paths ?? {})
+        ? await load<{ components?: { schemas?: Definitions } }>(`/openapi/v3/${path}`)
+        : undefined;
     return [apiVersion, document?.components?.schemas ?? {}] as const;
   });
   return new Map(await Promise.all(entries));
@@ -72,7 +80,9 @@ export function YamlEditor({ label, value, onChange, preview, onApplied, childre
   const run = (action: () => Promise<void>) => () => {
     setBusy(true);
     setError(undefined);
-    void action().catch((thrown: unknown) => setError(asApiError(thrown))).finally(() => setBusy(false));
+    void action()
+      .catch((thrown: unknown) => setError(asApiError(thrown)))
+      .finally(() => setBusy(false));
   };
   const review = run(async () => setPreviews(await preview?.(fromYaml(value))));
   const apply = run(async () => {
@@ -81,7 +91,11 @@ export function YamlEditor({ label, value, onChange, preview, onApplied, childre
       for (const one of previews ?? []) applied.push({ ...one, after: await one.write() });
     } catch (thrown) {
       const { status, title, detail } = asApiError(thrown);
-      throw new ApiError(status, title, applied.length > 0 ? `${detail} (${applied.length} of ${previews?.length} objects were applied.)` : detail);
+      throw new ApiError(
+        status,
+        title,
+        applied.length > 0 ? `${detail} (${applied.length} of ${previews?.length} objects were applied.)` : detail,
+      );
     } finally {
       setPreviews(undefined);
     }
@@ -115,9 +129,20 @@ export function YamlEditor({ label, value, onChange, preview, onApplied, childre
   );
 }
 
-export const objectTitle = ({ kind, metadata }: AnyObject) => `${kind} ${metadata.namespace ? `${metadata.namespace}/` : ""}${metadata.name ?? ""}`;
+export const objectTitle = ({ kind, metadata }: AnyObject) =>
+  `${kind} ${metadata.namespace ? `${metadata.namespace}/` : ""}${metadata.name ?? ""}`;
 
-function Review({ previews, busy, onApply, onBack }: { previews: readonly Preview[]; busy: boolean; onApply: () => void; onBack: () => void }) {
+function Review({
+  previews,
+  busy,
+  onApply,
+  onBack,
+}: {
+  previews: readonly Preview[];
+  busy: boolean;
+  onApply: () => void;
+  onBack: () => void;
+}) {
   const region = useRef<HTMLElement>(null);
   useEffect(() => region.current?.focus({ preventScroll: true }), []);
   const hasConflicts = previews.some((one) => one.conflicts.length > 0);

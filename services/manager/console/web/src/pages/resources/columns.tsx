@@ -23,7 +23,11 @@ export const nameColumn = (resource: string): Column<AnyObject> => ({
   cell: (object) => <NameLink resource={resource} object={object} />,
 });
 
-export const namespaceColumn: Column<AnyObject> = { title: "Namespace", width: 8, value: (object) => object.metadata.namespace ?? "" };
+export const namespaceColumn: Column<AnyObject> = {
+  title: "Namespace",
+  width: 8,
+  value: (object) => object.metadata.namespace ?? "",
+};
 
 export const stateColumn = (resource: string): Column<AnyObject> => ({
   title: "Status",
@@ -33,13 +37,21 @@ export const stateColumn = (resource: string): Column<AnyObject> => ({
 });
 
 export function ageColumn<T>(time: (row: T) => string | undefined, title = "Age"): Column<T> {
-  return { title, width: title.length > 3 ? 7 : 5, value: (row) => -Date.parse(time(row) ?? "") || 0, cell: (row) => <Age of={time(row)} /> };
+  return {
+    title,
+    width: title.length > 3 ? 7 : 5,
+    value: (row) => -Date.parse(time(row) ?? "") || 0,
+    cell: (row) => <Age of={time(row)} />,
+  };
 }
 
 export const createdColumn = ageColumn<AnyObject>((object) => object.metadata.creationTimestamp);
 
 /** Returns an object's labels as text for a table's filter. */
-export const labelText = ({ metadata }: KubeObject) => Object.entries(metadata.labels ?? {}).map(([key, value]) => `${key}=${value}`).join(" ");
+export const labelText = ({ metadata }: KubeObject) =>
+  Object.entries(metadata.labels ?? {})
+    .map(([key, value]) => `${key}=${value}`)
+    .join(" ");
 
 /** Sorts like kubectl. A watch appends new objects at the end. */
 export function compareNames({ metadata: a }: KubeObject, { metadata: b }: KubeObject): number {

@@ -1,7 +1,17 @@
 /** The key facts of an object, by resource type. */
 
 import type { ReactNode } from "react";
-import { externalAddress, memory, nodeAddress, podRestarts, readyCount, recordsOf, serviceAddresses, servicePorts, textOf } from "../../kube/format";
+import {
+  externalAddress,
+  memory,
+  nodeAddress,
+  podRestarts,
+  readyCount,
+  recordsOf,
+  serviceAddresses,
+  servicePorts,
+  textOf,
+} from "../../kube/format";
 import { selectorText } from "../../kube/resources";
 import type { AnyObject } from "../../kube/types";
 import { Age, Badge } from "../../ui/basics";
@@ -24,17 +34,35 @@ function simpleFields(value: unknown): Fact[] {
   return Object.entries(recordsOf([value])[0] ?? {})
     .filter(([, field]) => typeof field !== "object")
     .slice(0, MAX_FIELDS)
-    .map(([key, field]) => [shorten(key.replace(/(?<=[a-z])[A-Z](?=[a-z])/g, (letter) => ` ${letter.toLowerCase()}`).replace(/^./, (letter) => letter.toUpperCase())), shorten(textOf(field))]);
+    .map(([key, field]) => [
+      shorten(
+        key
+          .replace(/(?<=[a-z])[A-Z](?=[a-z])/g, (letter) => ` ${letter.toLowerCase()}`)
+          .replace(/^./, (letter) => letter.toUpperCase()),
+      ),
+      shorten(textOf(field)),
+    ]);
 }
 
 /** Returns facts in display order. Their values may be empty. */
 export function factsOf(resource: string, object: AnyObject): Fact[] {
   const [spec, status] = [object.spec ?? {}, object.status ?? {}];
-  const ago = (time: string | undefined) => time && <><Age of={time} /> ago</>;
+  const ago = (time: string | undefined) =>
+    time && (
+      <>
+        <Age of={time} /> ago
+      </>
+    );
   const ready: Fact = ["Ready", readyCount(resource, object)];
   switch (resource) {
     case "pods":
-      return [ready, ["Restarts", podRestarts(object)], ["IP address", status.podIP], ["QoS class", status.qosClass], ["Restart policy", spec.restartPolicy]];
+      return [
+        ready,
+        ["Restarts", podRestarts(object)],
+        ["IP address", status.podIP],
+        ["QoS class", status.qosClass],
+        ["Restart policy", spec.restartPolicy],
+      ];
     case "deployments.apps":
     case "statefulsets.apps":
     case "daemonsets.apps":
@@ -48,13 +76,46 @@ export function factsOf(resource: string, object: AnyObject): Fact[] {
         ["Selector", selectorText(spec.selector ?? {})],
       ];
     case "jobs.batch":
-      return [["Completions", ready[1]], ["Running pods", status.active], ["Failed pods", status.failed], ["Started", ago(status.startTime)], ["Finished", ago(status.completionTime)]];
+      return [
+        ["Completions", ready[1]],
+        ["Running pods", status.active],
+        ["Failed pods", status.failed],
+        ["Started", ago(status.startTime)],
+        ["Finished", ago(status.completionTime)],
+      ];
     case "cronjobs.batch":
-      return [["Schedule", <code>{spec.schedule}</code>], ["Time zone", spec.timeZone], ["Concurrency", spec.concurrencyPolicy], ["Last run", ago(status.lastScheduleTime)], ["Last success", ago(status.lastSuccessfulTime)]];
+      return [
+        ["Schedule", <code>{spec.schedule}</code>],
+        ["Time zone", spec.timeZone],
+        ["Concurrency", spec.concurrencyPolicy],
+        ["Last run", ago(status.lastScheduleTime)],
+        ["Last success", ago(status.lastSuccessfulTime)],
+      ];
     case "services":
-      return [["Address", <ServiceAddress service={object} />], ["Type", spec.type], ["Cluster IP", spec.clusterIPs?.join(", ")], ["Ports", shorten(servicePorts(object))], ["Selector", selectorText({ matchLabels: spec.selector ?? {} })]];
+      return [
+        ["Address", <ServiceAddress service={object} />],
+        ["Type", spec.type],
+        ["Cluster IP", spec.clusterIPs?.join(", ")],
+        ["Ports", shorten(servicePorts(object))],
+        ["Selector", selectorText({ matchLabels: spec.selector ?? {} })],
+      ];
     case "ingresses.networking.k8s.io":
-      return [["Hosts", shorten(recordsOf(spec.rules).map((rule) => rule.host ?? "*").join(", "))], ["Address", recordsOf(status.loadBalancer?.ingress).map((one) => one.hostname ?? one.ip).join(", ")]];
+      return [
+        [
+          "Hosts",
+          shorten(
+            recordsOf(spec.rules)
+              .map((rule) => rule.host ?? "*")
+              .join(", "),
+          ),
+        ],
+        [
+          "Address",
+          recordsOf(status.loadBalancer?.ingress)
+            .map((one) => one.hostname ?? one.ip)
+            .join(", "),
+        ],
+      ];
     case "nodes":
       return [
         ["Address", nodeAddress(object)],
@@ -62,13 +123,32 @@ export function factsOf(resource: string, object: AnyObject): Fact[] {
         ["System", [status.nodeInfo?.osImage, status.nodeInfo?.architecture].filter(Boolean).join(", ")],
         ["CPU", status.allocatable?.cpu],
         ["Memory", memory(status.allocatable?.memory)],
-        ["Taints", recordsOf(spec.taints).map(({ key, value, effect }) => `${key}${value ? `=${value}` : ""}:${effect}`).join(", ")],
+        [
+          "Taints",
+          recordsOf(spec.taints)
+            .map(({ key, value, effect }) => `${key}${value ? `=${value}` : ""}:${effect}`)
+            .join(", "),
+        ],
       ];
     case "persistentvolumeclaims":
     case "persistentvolumes":
-      return [["Capacity", (status.capacity ?? spec.capacity)?.storage], ["Requested", spec.resources?.requests?.storage], ["Access modes", spec.accessModes?.join(", ")], ["Reclaim policy", spec.persistentVolumeReclaimPolicy]];
+      return [
+        ["Capacity", (status.capacity ?? spec.capacity)?.storage],
+        ["Requested", spec.resources?.requests?.storage],
+        ["Access modes", spec.accessModes?.join(", ")],
+        ["Reclaim policy", spec.persistentVolumeReclaimPolicy],
+      ];
     case "customresourcedefinitions.apiextensions.k8s.io":
-      return [["Group", spec.group], ["Scope", spec.scope], ["Versions", recordsOf(spec.versions).map((one) => one.name).join(", ")]];
+      return [
+        ["Group", spec.group],
+        ["Scope", spec.scope],
+        [
+          "Versions",
+          recordsOf(spec.versions)
+            .map((one) => one.name)
+            .join(", "),
+        ],
+      ];
     default: {
       const { apiVersion: _, kind: __, ...fields } = object;
       const observed = simpleFields(status).map(([term, value]): Fact => [`${term} (status)`, value]);

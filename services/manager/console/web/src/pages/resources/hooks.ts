@@ -12,12 +12,18 @@ import type { AnyObject } from "../../kube/types";
 export const fieldValue = (value: string) => value.replace(/[\\,=]/g, "\\$&");
 
 /** Watches the objects of the type `id`. The result is empty without an ID, or if the user may not list them. */
-export function useSideCollection(id: string | undefined, namespace: string | undefined, query: Record<string, string> = {}): Snapshot<AnyObject> {
+export function useSideCollection(
+  id: string | undefined,
+  namespace: string | undefined,
+  query: Record<string, string> = {},
+): Snapshot<AnyObject> {
   const canList = useCanList(namespace);
   const resource = useDiscovery().data?.find((one) => one.id === id);
   const allowed = resource?.verbs.includes("watch") && canList(resource);
   const search = String(new URLSearchParams(query));
-  return useCollection(resource && allowed ? `${resourcePath(resource, namespace)}${search && `?${search}`}` : undefined);
+  return useCollection(
+    resource && allowed ? `${resourcePath(resource, namespace)}${search && `?${search}`}` : undefined,
+  );
 }
 
 /** Returns the controller of `object`, or else its first owner. */
@@ -25,7 +31,9 @@ function useOwner(object: AnyObject | undefined): TypedObject | undefined {
   const owners = object?.metadata.ownerReferences ?? [];
   const reference = owners.find((one) => one.controller) ?? owners[0];
   const resource = findKind(useDiscovery().data ?? [], reference ?? {});
-  const { items } = useSideCollection(resource?.id, object?.metadata.namespace, { fieldSelector: `metadata.name=${fieldValue(reference?.name ?? "")}` });
+  const { items } = useSideCollection(resource?.id, object?.metadata.namespace, {
+    fieldSelector: `metadata.name=${fieldValue(reference?.name ?? "")}`,
+  });
   const owner = items.find((one) => one.metadata.uid === reference?.uid);
   return useMemo(() => resource && owner && { resource: resource.id, object: owner }, [resource, owner]);
 }
@@ -39,7 +47,10 @@ export function useOwnerTree(resource: string, object: AnyObject): TreeRow[] {
   // For an object outside any namespace, the search would have to watch the whole cluster.
   const types = namespace ? descendantTypes(resource) : [];
   // The selector of a ReplicationController is a plain map.
-  const selector = podTemplate(resource, object) && resource !== "replicationcontrollers" ? selectorText(object.spec?.selector ?? {}) : "";
+  const selector =
+    podTemplate(resource, object) && resource !== "replicationcontrollers"
+      ? selectorText(object.spec?.selector ?? {})
+      : "";
   // The page is remounted for each object, so the number of hooks never changes.
   const lists = types.map((id) => useSideCollection(id, namespace, selector ? { labelSelector: selector } : {}).items);
   return useMemo(() => {
@@ -49,7 +60,13 @@ export function useOwnerTree(resource: string, object: AnyObject): TreeRow[] {
       line.unshift(owner);
     }
     const candidates = types.flatMap((id, index) => (lists[index] ?? []).map((one) => ({ resource: id, object: one })));
-    const below = descendants(object, candidates.filter((one) => !line.some((above) => above.object.metadata.uid === one.object.metadata.uid)));
-    return [...line.map((one, depth) => ({ ...one, depth })), ...below.map((row) => ({ ...row, depth: row.depth + line.length - 1 }))];
+    const below = descendants(
+      object,
+      candidates.filter((one) => !line.some((above) => above.object.metadata.uid === one.object.metadata.uid)),
+    );
+    return [
+      ...line.map((one, depth) => ({ ...one, depth })),
+      ...below.map((row) => ({ ...row, depth: row.depth + line.length - 1 })),
+    ];
   }, [resource, object, parent, grandparent, top, ...lists]);
 }

@@ -14,7 +14,12 @@ export function usePodColumns(enabled: boolean, namespace: string | undefined): 
   const usage = usePodUsage(namespace, enabled && mayMeasure).data;
   return useMemo((): Column<AnyObject>[] | undefined => {
     if (!enabled) return undefined;
-    const measured = (title: string, width: number, key: "cpu" | "memory", format: (value: number) => string): Column<AnyObject> => {
+    const measured = (
+      title: string,
+      width: number,
+      key: "cpu" | "memory",
+      format: (value: number) => string,
+    ): Column<AnyObject> => {
       const value = ({ metadata }: AnyObject) => usage?.get(`${metadata.namespace}/${metadata.name}`)?.[key] ?? -1;
       return { title, width, value, cell: (pod) => (value(pod) < 0 ? "–" : format(value(pod))) };
     };

@@ -5,7 +5,8 @@ import type { ApiResource } from "../../kube/resources";
 const indent = (text: string) => text.replace(/^/gm, "  ");
 const server = "containers:\n- name: app\n  image: nginx:stable\n  ports:\n  - containerPort: 80";
 const replicated = `  selector:\n    matchLabels:\n      app: example\n  template:\n    metadata:\n      labels:\n        app: example\n    spec:\n${indent(indent(indent(server)))}`;
-const job = "spec:\n  template:\n    spec:\n      restartPolicy: Never\n      containers:\n      - name: task\n        image: busybox:stable\n        command: [echo, hello]";
+const job =
+  "spec:\n  template:\n    spec:\n      restartPolicy: Never\n      containers:\n      - name: task\n        image: busybox:stable\n        command: [echo, hello]";
 
 /** The text after `metadata`, by resource type. */
 export const templates = new Map([

@@ -14,7 +14,10 @@ export type ObjectView = {
   /** The resource types that have the tab. The default is all. */
   resources?: readonly string[];
   /** Hides the tab from users for whom this is false. `can` is false in a view of the past. */
-  needs?: (access: { can: (verb: string, group: string, resource: string) => boolean; mayReadHistory: boolean }) => boolean;
+  needs?: (access: {
+    can: (verb: string, group: string, resource: string) => boolean;
+    mayReadHistory: boolean;
+  }) => boolean;
   View: ComponentType<ObjectProps>;
 };
 
@@ -23,11 +26,31 @@ export const objectViews: readonly ObjectView[] = [
   {
     slug: "logs",
     title: "Logs",
-    resources: ["pods", "deployments.apps", "statefulsets.apps", "daemonsets.apps", "replicasets.apps", "replicationcontrollers", "jobs.batch", "cronjobs.batch"],
+    resources: [
+      "pods",
+      "deployments.apps",
+      "statefulsets.apps",
+      "daemonsets.apps",
+      "replicasets.apps",
+      "replicationcontrollers",
+      "jobs.batch",
+      "cronjobs.batch",
+    ],
     needs: ({ can }) => can("get", "", "pods/log"),
     View: lazy(() => import("./Logs")),
   },
-  { slug: "shell", title: "Shell", resources: ["pods"], needs: ({ can }) => can("create", "", "pods/exec"), View: lazy(() => import("./Shell")) },
+  {
+    slug: "shell",
+    title: "Shell",
+    resources: ["pods"],
+    needs: ({ can }) => can("create", "", "pods/exec"),
+    View: lazy(() => import("./Shell")),
+  },
   { slug: "yaml", title: "YAML", View: lazy(() => import("./Yaml")) },
-  { slug: "history", title: "History", needs: ({ mayReadHistory }) => mayReadHistory, View: lazy(() => import("../history/ObjectHistory")) },
+  {
+    slug: "history",
+    title: "History",
+    needs: ({ mayReadHistory }) => mayReadHistory,
+    View: lazy(() => import("../history/ObjectHistory")),
+  },
 ];

@@ -14,7 +14,13 @@ import { capitalized } from "../../ui/units";
 import { useCluster } from "../cluster/context";
 import { refreshResources, useResources } from "../Resource";
 
-const TONES: Record<AddonHealth, Tone> = { healthy: "good", applying: "busy", degraded: "bad", failed: "bad", unknown: "idle" };
+const TONES: Record<AddonHealth, Tone> = {
+  healthy: "good",
+  applying: "busy",
+  degraded: "bad",
+  failed: "bad",
+  unknown: "idle",
+};
 
 export default function Addons({ path }: { path: string }) {
   const catalog = useResources<AddonCatalogEntry>("/addons");
@@ -23,7 +29,15 @@ export default function Addons({ path }: { path: string }) {
     // A cluster keeps an add-on that has left the catalog.
     const names = [...new Set([...addons, ...entries].map(({ name }) => name))];
     if (names.length === 0) return <Empty title="The operator offers no add-ons" />;
-    return names.map((name) => <Addon key={name} path={`${path}/addons`} name={name} entry={entries.find((one) => one.name === name)} addon={addons.find((one) => one.name === name)} />);
+    return names.map((name) => (
+      <Addon
+        key={name}
+        path={`${path}/addons`}
+        name={name}
+        entry={entries.find((one) => one.name === name)}
+        addon={addons.find((one) => one.name === name)}
+      />
+    ));
   };
   return (
     <div className="settings">
@@ -38,7 +52,17 @@ export default function Addons({ path }: { path: string }) {
   );
 }
 
-function Addon({ path, name, entry, addon }: { path: string; name: string; entry: AddonCatalogEntry | undefined; addon: ClusterAddon | undefined }) {
+function Addon({
+  path,
+  name,
+  entry,
+  addon,
+}: {
+  path: string;
+  name: string;
+  entry: AddonCatalogEntry | undefined;
+  addon: ClusterAddon | undefined;
+}) {
   const { org, cluster } = useCluster();
   const send = async (url: string, method: "POST" | "PATCH" | "DELETE", body?: object) => {
     await request(url, { method, body });
@@ -55,7 +79,9 @@ function Addon({ path, name, entry, addon }: { path: string; name: string; entry
           submit={addon ? "Save" : "Install"}
           fields={[{ name: "version", label: "Version", type: "choice", options: versions, required: true }]}
           object={{ version: addon?.version ?? entry.default_version }}
-          onSave={(_, { version }) => (addon ? send(`${path}/${name}`, "PATCH", { version }) : send(path, "POST", { name, version }))}
+          onSave={(_, { version }) =>
+            addon ? send(`${path}/${name}`, "PATCH", { version }) : send(path, "POST", { name, version })
+          }
         />
       )}
       {addon && (

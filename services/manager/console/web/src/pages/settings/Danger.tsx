@@ -22,7 +22,12 @@ const timeToLiveField: FieldSpec = {
   hint: "It counts from the cluster's creation. You see the date of the deletion before it is saved.",
 };
 
-const reasonField: FieldSpec = { name: "reason", label: "Reason", rules: { maxLength: 200 }, hint: "Optional. The cluster's clients see it." };
+const reasonField: FieldSpec = {
+  name: "reason",
+  label: "Reason",
+  rules: { maxLength: 200 },
+  hint: "Optional. The cluster's clients see it.",
+};
 
 export default function Danger() {
   const { org, cluster } = useCluster();
@@ -38,7 +43,8 @@ export default function Danger() {
       throw thrown;
     });
   };
-  const hibernate = (reason: string) => stop(async () => live.put({ type: "cluster", value: await calls.hibernateCluster(org, cluster.id, reason) }));
+  const hibernate = (reason: string) =>
+    stop(async () => live.put({ type: "cluster", value: await calls.hibernateCluster(org, cluster.id, reason) }));
   const remove = () =>
     stop(async () => {
       const operation = await calls.deleteCluster(org, cluster.id);
@@ -62,7 +68,11 @@ export default function Danger() {
   const deleteDialog = (
     <ConfirmDialog
       title={`Delete the cluster ${cluster.name}?`}
-      trigger={<Button variant="danger" icon="trash">Delete cluster</Button>}
+      trigger={
+        <Button variant="danger" icon="trash">
+          Delete cluster
+        </Button>
+      }
       confirm="Delete"
       typed={cluster.name}
       review={() => calls.dryRun(org, cluster.id, "delete_cluster")}
@@ -72,8 +82,16 @@ export default function Danger() {
   const isProtected = Boolean(cluster.deletion_protection);
   return (
     <div className="settings">
-      <ClusterCard title="Protection" fields={[protectionField]} editable={!isProtected || can("update_cluster_settings")} />
-      <ControlPlaneCard title="Automatic deletion" fields={[timeToLiveField]} facts={cluster.expires_at ? [["Will be deleted on", formatTime(cluster.expires_at)]] : []} />
+      <ClusterCard
+        title="Protection"
+        fields={[protectionField]}
+        editable={!isProtected || can("update_cluster_settings")}
+      />
+      <ControlPlaneCard
+        title="Automatic deletion"
+        fields={[timeToLiveField]}
+        facts={cluster.expires_at ? [["Will be deleted on", formatTime(cluster.expires_at)]] : []}
+      />
       <Card
         title="Hibernate"
         description="The Kubernetes API refuses all requests until you wake the cluster. Its pods keep running, but are not replaced if they fail."
@@ -81,7 +99,11 @@ export default function Danger() {
       />
       <Card
         title="Delete"
-        description={isProtected ? "The cluster has deletion protection, which an admin must turn off first." : "Stops the control plane, and deletes the machines of its node pools and its load balancers."}
+        description={
+          isProtected
+            ? "The cluster has deletion protection, which an admin must turn off first."
+            : "Stops the control plane, and deletes the machines of its node pools and its load balancers."
+        }
         actions={!isProtected && deleteDialog}
       />
     </div>

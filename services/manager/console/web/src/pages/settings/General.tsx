@@ -12,8 +12,22 @@ import { ClusterCard, ControlPlaneCard } from "./cards";
 import { isolationField, replicasField } from "./clusterFields";
 
 const sleepFields: readonly FieldSpec[] = [
-  { name: "idle_after_seconds", label: "Become idle without writes after", type: "duration", presets: [MINUTE, 15 * MINUTE, HOUR], zero: "Never", empty: "The operator's default" },
-  { name: "hibernate_after_seconds", label: "Hibernate without use after", type: "duration", presets: [15 * MINUTE, HOUR, DAY], zero: "Never", empty: "The operator's default" },
+  {
+    name: "idle_after_seconds",
+    label: "Become idle without writes after",
+    type: "duration",
+    presets: [MINUTE, 15 * MINUTE, HOUR],
+    zero: "Never",
+    empty: "The operator's default",
+  },
+  {
+    name: "hibernate_after_seconds",
+    label: "Hibernate without use after",
+    type: "duration",
+    presets: [15 * MINUTE, HOUR, DAY],
+    zero: "Never",
+    empty: "The operator's default",
+  },
 ];
 
 export default function General({ path }: { path: string }) {
@@ -21,7 +35,8 @@ export default function General({ path }: { path: string }) {
   const { can } = useRights();
   const { isolation = "shared", effective_isolation: effective = "shared" } = cluster;
   const saveControlPlane = async ({ replicas, ...patch }: Json) => {
-    if (Object.keys(patch).length > 0) liveOf(org).put({ type: "cluster", value: await calls.changeCluster(org, cluster.id, patch) });
+    if (Object.keys(patch).length > 0)
+      liveOf(org).put({ type: "cluster", value: await calls.changeCluster(org, cluster.id, patch) });
     if (typeof replicas === "number") await calls.setReplicas(org, cluster.id, replicas);
   };
   return (
@@ -44,7 +59,11 @@ export default function General({ path }: { path: string }) {
         path={path}
         onSave={saveControlPlane}
       />
-      <ControlPlaneCard title="Sleep" description="A control plane that is not used costs less. Any request wakes it." fields={sleepFields} />
+      <ControlPlaneCard
+        title="Sleep"
+        description="A control plane that is not used costs less. Any request wakes it."
+        fields={sleepFields}
+      />
     </div>
   );
 }

@@ -14,7 +14,11 @@ const TARGETS: readonly [RotationTarget, string][] = [
   ["service_account_key", "Service account key"],
 ];
 
-const PHASES: Record<ClusterKeyPhase, string> = { stable: "In use", prepared: "A new key is being distributed", overlap: "The old key is still trusted" };
+const PHASES: Record<ClusterKeyPhase, string> = {
+  stable: "In use",
+  prepared: "A new key is being distributed",
+  overlap: "The old key is still trusted",
+};
 
 export function Keys({ path }: { path: string }) {
   const mayRotate = useRights().can("start_cluster_key_rotation");
@@ -37,9 +41,20 @@ export function Keys({ path }: { path: string }) {
       </FormDialog>
     ) : (
       phase === "stable" && (
-        <FormDialog title={`Replace the ${title.toLowerCase()}?`} trigger={<Button aria-label={`Rotate: ${title}`}>Rotate</Button>} submit="Rotate" onSubmit={(form) => post("rotations", { target, hold: form.has("hold") })}>
+        <FormDialog
+          title={`Replace the ${title.toLowerCase()}?`}
+          trigger={<Button aria-label={`Rotate: ${title}`}>Rotate</Button>}
+          submit="Rotate"
+          onSubmit={(form) => post("rotations", { target, hold: form.has("hold") })}
+        >
           <p>Credentials from the old key work until the rotation is finished.</p>
-          {target === "ca" && <CheckField name="hold" label="Do not finish automatically" hint="Use this to replace kubeconfigs with certificates first." />}
+          {target === "ca" && (
+            <CheckField
+              name="hold"
+              label="Do not finish automatically"
+              hint="Use this to replace kubeconfigs with certificates first."
+            />
+          )}
         </FormDialog>
       )
     );
@@ -62,9 +77,17 @@ export function Keys({ path }: { path: string }) {
         {(keys) => (
           <>
             {keys.pending_nodes.length > 0 && (
-              <Note tone="busy">These nodes do not use the new CA yet: {keys.pending_nodes.map(({ name, ready }) => (ready ? name : `${name} (offline)`)).join(", ")}.</Note>
+              <Note tone="busy">
+                These nodes do not use the new CA yet:{" "}
+                {keys.pending_nodes.map(({ name, ready }) => (ready ? name : `${name} (offline)`)).join(", ")}.
+              </Note>
             )}
-            <Definitions rows={[...TARGETS.map((target) => row(keys, target)), ["Issuer URL of tokens", <code>{keys.issuer}</code>]]} />
+            <Definitions
+              rows={[
+                ...TARGETS.map((target) => row(keys, target)),
+                ["Issuer URL of tokens", <code>{keys.issuer}</code>],
+              ]}
+            />
           </>
         )}
       </Loaded>

@@ -25,7 +25,11 @@ const encryptionField: FieldSpec = {
   type: "choice",
   options: [
     { value: "none", text: "None" },
-    { value: "wireguard", text: "WireGuard", hint: "A node whose kernel lacks WireGuard cannot reach the pods of other nodes." },
+    {
+      value: "wireguard",
+      text: "WireGuard",
+      hint: "A node whose kernel lacks WireGuard cannot reach the pods of other nodes.",
+    },
   ],
 };
 
@@ -34,12 +38,20 @@ export default function Network({ path }: { path: string }) {
   const status = useQuery(statusQuery(path)).data;
   return (
     <div className="settings">
-      <ControlPlaneCard title="Kubernetes API" fields={[sourcesField]} facts={status && [["Endpoint", <Endpoint of={status} />]]} />
+      <ControlPlaneCard
+        title="Kubernetes API"
+        fields={[sourcesField]}
+        facts={status && [["Endpoint", <Endpoint of={status} />]]}
+      />
       <Card title="Addresses" description="These were chosen when the cluster was created.">
         <FieldValues fields={addressFields} object={cluster} />
       </Card>
       <ControlPlaneCard title="Pod traffic" fields={[encryptionField]} />
-      <ClusterCard title="Network components" description="Each is built in, unless you run your own." fields={networkComponentFields} />
+      <ClusterCard
+        title="Network components"
+        description="Each is built in, unless you run your own."
+        fields={networkComponentFields}
+      />
     </div>
   );
 }

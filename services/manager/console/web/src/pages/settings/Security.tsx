@@ -17,7 +17,13 @@ import { Keys } from "./Keys";
 
 const issuerFields: readonly FieldSpec[] = [
   { name: "url", label: "Issuer URL", required: true, placeholder: "https://id.example.com" },
-  { name: "prefix", label: "Prefix of names", required: true, placeholder: "corp:", hint: "It starts every user and group name from this issuer." },
+  {
+    name: "prefix",
+    label: "Prefix of names",
+    required: true,
+    placeholder: "corp:",
+    hint: "It starts every user and group name from this issuer.",
+  },
   { name: "audiences", label: "Audiences", type: "list", item: "audience", required: true },
   { name: "username_claim", label: "Claim with the user's name", default: "sub" },
   { name: "groups_claim", label: "Claim with the groups", empty: "None" },
@@ -27,7 +33,14 @@ const issuerFields: readonly FieldSpec[] = [
   { name: "uid_expression", label: "UID, as a CEL expression" },
   { name: "claim_rules", label: "CEL rules for the claims", type: "list", item: "claim rule" },
   { name: "user_rules", label: "CEL rules for the user", type: "list", item: "user rule" },
-  { name: "extra", label: "Extra attributes", type: "pairs", item: "attribute", keyLabel: "Key", valueLabel: "Expression" },
+  {
+    name: "extra",
+    label: "Extra attributes",
+    type: "pairs",
+    item: "attribute",
+    keyLabel: "Key",
+    valueLabel: "Expression",
+  },
 ];
 
 const identityFields: readonly FieldSpec[] = [
@@ -81,7 +94,8 @@ const admissionFields: readonly FieldSpec[] = [
     label: "Limits of Events",
     type: "rows",
     item: "limit",
-    when: (settings: { admission_plugins?: string[] }) => settings.admission_plugins?.includes("EventRateLimit") ?? false,
+    when: (settings: { admission_plugins?: string[] }) =>
+      settings.admission_plugins?.includes("EventRateLimit") ?? false,
     empty: "Each namespace: 50 a second, 100 at once",
     initial: { type: "Namespace", qps: 50, burst: 100 },
     fields: [
@@ -89,12 +103,19 @@ const admissionFields: readonly FieldSpec[] = [
       { name: "qps", label: "Events per second", type: "number", min: 1, required: true },
       { name: "burst", label: "Events at once", type: "number", min: 1, required: true },
     ],
-    summary: ({ type, qps, burst }: EventLimit) => `${EVENT_SCOPES.find(({ value }) => value === type)?.text}: ${qps} a second, ${burst} at once`,
+    summary: ({ type, qps, burst }: EventLimit) =>
+      `${EVENT_SCOPES.find(({ value }) => value === type)?.text}: ${qps} a second, ${burst} at once`,
   },
 ];
 
 const cloudFields: readonly FieldSpec[] = [
-  { name: "allowed_cloud_resources", label: "Assigned to this cluster", type: "list", item: "resource", hint: "Images, instance profiles, certificates and static addresses. Developers can give node pools no others." },
+  {
+    name: "allowed_cloud_resources",
+    label: "Assigned to this cluster",
+    type: "list",
+    item: "resource",
+    hint: "Images, instance profiles, certificates and static addresses. Developers can give node pools no others.",
+  },
   { name: "restrict_cloud_resources", label: "Load balancers may use only these", type: "switch" },
 ];
 
@@ -109,11 +130,25 @@ const policyField: FieldSpec = {
 const isBucket = (sink: AuditSink) => sink.kind === "s3";
 
 const sinkFields: readonly FieldSpec[] = [
-  { name: "kind", label: "Destination", type: "choice", default: "webhook", options: [{ value: "webhook", text: "Webhook" }, { value: "s3", text: "S3 bucket" }] },
+  {
+    name: "kind",
+    label: "Destination",
+    type: "choice",
+    default: "webhook",
+    options: [
+      { value: "webhook", text: "Webhook" },
+      { value: "s3", text: "S3 bucket" },
+    ],
+  },
   { name: "url", label: "URL", empty: "None, so nothing is sent" },
   { name: "region", label: "Region", default: "us-east-1", when: isBucket },
   { name: "access_key_id", label: "Access key ID", when: isBucket },
-  { name: "secret", label: "Bearer token or secret access key", type: "secret", hint: "Leave it empty to keep it. A new URL needs it again." },
+  {
+    name: "secret",
+    label: "Bearer token or secret access key",
+    type: "secret",
+    hint: "Leave it empty to keep it. A new URL needs it again.",
+  },
   caField(),
 ];
 
@@ -126,12 +161,28 @@ export default function Security({ path }: { path: string }) {
     { ...level, name: "pod_security.enforce", label: "Refuse pods below" },
     { ...level, name: "pod_security.warn", label: "Warn of pods below" },
     { ...level, name: "pod_security.audit", label: "Audit pods below" },
-    { name: "pod_security.version", label: "Version of the standards", type: "choice", options: plainOptions(standards) },
-    { name: "pod_security.exempt_namespaces", label: "Exempt namespaces", type: "choices", options: useNamespaceOptions(), other: "Use this name", empty: "Only kube-system" },
+    {
+      name: "pod_security.version",
+      label: "Version of the standards",
+      type: "choice",
+      options: plainOptions(standards),
+    },
+    {
+      name: "pod_security.exempt_namespaces",
+      label: "Exempt namespaces",
+      type: "choices",
+      options: useNamespaceOptions(),
+      other: "Use this name",
+      empty: "Only kube-system",
+    },
   ];
   return (
     <div className="settings">
-      <ControlPlaneCard title="Pod security" description="The defaults for namespaces that have no labels of their own." fields={podFields} />
+      <ControlPlaneCard
+        title="Pod security"
+        description="The defaults for namespaces that have no labels of their own."
+        fields={podFields}
+      />
       <ControlPlaneCard title="Admission" fields={admissionFields} />
       <ControlPlaneCard title="Identity" fields={identityFields} facts={[[tokenAlgorithmField.label, algorithm]]} />
       {can("get_cluster_keys") && <Keys path={path} />}
@@ -146,7 +197,14 @@ function Sink({ path, editable }: { path: string; editable: boolean }) {
   const status = useResource<AuditSinkStatus>(`${path}/status`, 10_000).data;
   const facts = status?.delivered_at ? ([["Last delivery", formatTime(status.delivered_at)]] as const) : [];
   return (
-    <ResourceCard title="Audit sink" description="Sends the audit events to a destination of your own." path={path} fields={sinkFields} facts={facts} editable={editable}>
+    <ResourceCard
+      title="Audit sink"
+      description="Sends the audit events to a destination of your own."
+      path={path}
+      fields={sinkFields}
+      facts={facts}
+      editable={editable}
+    >
       {status?.error && <Note tone="bad">The last delivery failed: {status.error}</Note>}
     </ResourceCard>
   );

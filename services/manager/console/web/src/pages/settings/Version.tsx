@@ -15,7 +15,10 @@ import { useCluster } from "../cluster/context";
 import { refreshResources, ResourceTable, useResource } from "../Resource";
 import { ControlPlaneCard } from "./cards";
 
-const DAYS = ["monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday"].map((value) => ({ value, text: capitalized(value) }));
+const DAYS = ["monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday"].map((value) => ({
+  value,
+  text: capitalized(value),
+}));
 
 const CHANNELS = [
   { value: "rapid", text: "Rapid", hint: "Gets each version first." },
@@ -24,11 +27,31 @@ const CHANNELS = [
 ];
 
 const hasStart = (settings: ControlPlaneSettings) => Boolean(settings.maintenance_window?.start);
-const lengthField: FieldSpec = { name: "maintenance_window.duration_hours", label: "Length of the window", type: "number", unit: "hours", min: 1, max: 24 };
+const lengthField: FieldSpec = {
+  name: "maintenance_window.duration_hours",
+  label: "Length of the window",
+  type: "number",
+  unit: "hours",
+  min: 1,
+  max: 24,
+};
 
 const automaticFields: readonly FieldSpec[] = [
-  { name: "release_channel", label: "Release channel", type: "choice", options: CHANNELS, empty: "None: upgrade only on request" },
-  { name: "maintenance_window.days", label: "Days of the maintenance window", type: "choices", options: DAYS, empty: "Every day", hint: "With none selected, it opens every day." },
+  {
+    name: "release_channel",
+    label: "Release channel",
+    type: "choice",
+    options: CHANNELS,
+    empty: "None: upgrade only on request",
+  },
+  {
+    name: "maintenance_window.days",
+    label: "Days of the maintenance window",
+    type: "choices",
+    options: DAYS,
+    empty: "Every day",
+    hint: "With none selected, it opens every day.",
+  },
   { name: "maintenance_window.start", label: "Start of the window, in UTC", rules: { type: "time" } },
   { ...lengthField, when: (settings) => !hasStart(settings) },
   { ...lengthField, when: hasStart, default: 4 },
@@ -75,8 +98,18 @@ function Upgrade({ path }: { path: string }) {
   const report = query.data;
   const hasUpgrade = report !== undefined && report.target_version !== report.version;
   const fields: FieldSpec[] = [
-    { name: "rehearse", label: "Rehearse on a fork", type: "switch", hint: "This cluster stays as it is. Delete the fork when you have tested it." },
-    { name: "force", label: "Ignore blocking findings", type: "switch", when: () => report?.findings.some((finding) => finding.blocking) ?? false },
+    {
+      name: "rehearse",
+      label: "Rehearse on a fork",
+      type: "switch",
+      hint: "This cluster stays as it is. Delete the fork when you have tested it.",
+    },
+    {
+      name: "force",
+      label: "Ignore blocking findings",
+      type: "switch",
+      when: () => report?.findings.some((finding) => finding.blocking) ?? false,
+    },
   ];
   const actions = report && (
     <>
@@ -87,16 +120,30 @@ function Upgrade({ path }: { path: string }) {
           submit="Upgrade"
           fields={fields}
           object={{}}
-          review={async (_, { rehearse }) => (rehearse ? { needs_confirmation: false, messages: [] } : await calls.dryRun(org, cluster.id, "upgrade_cluster", { version: report.target_version }))}
+          review={async (_, { rehearse }) =>
+            rehearse
+              ? { needs_confirmation: false, messages: [] }
+              : await calls.dryRun(org, cluster.id, "upgrade_cluster", { version: report.target_version })
+          }
           onSave={(_, choices) => post("upgrade", { version: report.target_version, ...choices })}
         />
       )}
       {report.rollback_version && (
         <>
-          <FormDialog title={`Roll back to ${report.rollback_version}`} trigger={<Button>Roll back</Button>} submit="Roll back" onSubmit={(form) => post("rollback", { force: form.has("force") })}>
+          <FormDialog
+            title={`Roll back to ${report.rollback_version}`}
+            trigger={<Button>Roll back</Button>}
+            submit="Roll back"
+            onSubmit={(form) => post("rollback", { force: form.has("force") })}
+          >
             <CheckField name="force" label="Ignore blocking findings" />
           </FormDialog>
-          <ConfirmDialog title="Finalize the upgrade?" trigger={<Button>Finalize</Button>} confirm="Finalize" onConfirm={() => post("upgrade/finalize")}>
+          <ConfirmDialog
+            title="Finalize the upgrade?"
+            trigger={<Button>Finalize</Button>}
+            confirm="Finalize"
+            onConfirm={() => post("upgrade/finalize")}
+          >
             The cluster can then no longer return to {report.rollback_version}.
           </ConfirmDialog>
         </>
@@ -113,7 +160,9 @@ function Upgrade({ path }: { path: string }) {
                 ["Version", version],
                 ["Next version", hasUpgrade ? target_version : "None. This is the newest."],
                 ...(automatic_upgrade_at ? ([["Automatic upgrade", formatTime(automatic_upgrade_at)]] as const) : []),
-                ...(hasUpgrade && findings.length === 0 ? ([["Pre-flight check", "Nothing stands in the way."]] as const) : []),
+                ...(hasUpgrade && findings.length === 0
+                  ? ([["Pre-flight check", "Nothing stands in the way."]] as const)
+                  : []),
               ]}
             />
             {findings.map(({ message, blocking }) => (

@@ -16,8 +16,18 @@ type Props = Omit<SettingsProps<object>, "editable" | "review">;
 export function ClusterCard({ editable = true, ...props }: Props & { editable?: boolean }) {
   const { org, cluster } = useCluster();
   const isAllowed = useRights().can("update_cluster");
-  const save = async (patch: Json) => liveOf(org).put({ type: "cluster", value: await calls.changeCluster(org, cluster.id, patch) });
-  return <SettingsCard {...props} editable={editable && isAllowed} object={cluster} path={calls.cluster(org, cluster.id)} review={(patch) => calls.dryRun(org, cluster.id, "update_cluster", { patch })} onSave={save} />;
+  const save = async (patch: Json) =>
+    liveOf(org).put({ type: "cluster", value: await calls.changeCluster(org, cluster.id, patch) });
+  return (
+    <SettingsCard
+      {...props}
+      editable={editable && isAllowed}
+      object={cluster}
+      path={calls.cluster(org, cluster.id)}
+      review={(patch) => calls.dryRun(org, cluster.id, "update_cluster", { patch })}
+      onSave={save}
+    />
+  );
 }
 
 /** Edits fields of the control plane's settings. */

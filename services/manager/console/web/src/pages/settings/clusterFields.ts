@@ -33,16 +33,36 @@ export const protectionField: FieldSpec = {
 };
 
 export const networkComponentFields: readonly FieldSpec[] = [
-  { name: "custom_pod_network", label: "Own pod network", type: "switch", hint: "Nodes are not ready until you install a CNI plug-in. Recreate all pods after a change." },
-  { name: "custom_service_proxy", label: "Own Service proxy", type: "switch", hint: "Services then need kube-proxy or a replacement." },
-  { name: "custom_dns", label: "Own DNS server", type: "switch", hint: "Pods then need your server at the tenth address of the Service range." },
+  {
+    name: "custom_pod_network",
+    label: "Own pod network",
+    type: "switch",
+    hint: "Nodes are not ready until you install a CNI plug-in. Recreate all pods after a change.",
+  },
+  {
+    name: "custom_service_proxy",
+    label: "Own Service proxy",
+    type: "switch",
+    hint: "Services then need kube-proxy or a replacement.",
+  },
+  {
+    name: "custom_dns",
+    label: "Own DNS server",
+    type: "switch",
+    hint: "Pods then need your server at the tenth address of the Service range.",
+  },
 ];
 
 const FIXED = "This cannot be changed later.";
 
 export const addressFields: readonly FieldSpec[] = [
   { name: "dual_stack", label: "IPv6 in addition to IPv4", type: "switch", hint: FIXED },
-  { name: "pod_cidr", label: "Pod range", default: "10.244.0.0/16", hint: `A /16 has room for 256 nodes, and a /14 for 1,024. ${FIXED}` },
+  {
+    name: "pod_cidr",
+    label: "Pod range",
+    default: "10.244.0.0/16",
+    hint: `A /16 has room for 256 nodes, and a /14 for 1,024. ${FIXED}`,
+  },
   { name: "service_cidr", label: "Service range", default: "10.96.0.0/16", hint: FIXED },
   { name: "dns_domain", label: "DNS domain", default: "cluster.local", hint: FIXED },
 ];
