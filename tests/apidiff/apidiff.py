@@ -41,30 +41,49 @@ EXTRA_FORM_SHARE = 0.25
 # Fields of a stored object that controllers also write.
 CONTROLLER_FIELDS = r"spec\.taints\[\d\]\.(key|timeAdded)|metadata\.(finalizers\[|annotations\.(deployment|node\.alpha|pv|volume|autoscaling\.alpha)\.)"
 # Paths that are rarely used, or that another seed covers, are drawn less often.
-PATH_WEIGHTS = [(re.compile(pattern), factor) for pattern, factor in [
-    (r"[tT]emplate\.spec\.(?!restartPolicy|activeDeadline|ephemeralContainers$)\w+[.\[]", 0.03),
-    (r"(^|\.)metadata\.(?!name$)", 0.08),
-    (r"(init|ephemeral)Container(Statuse)?s\[", 0.2),
-    (r"inlineVolumeSpec\.\w+\.", 0.05),
-    (r"\.(aws|azure|cephfs|cinder|fc|flex|flocker|gce|gitRepo|gluster|iscsi|photon|portworx|quobyte|rbd|scaleIO|storageos|vsphere)\w*\.", 0.3),
-]]
-CLASS_WEIGHTS = {"valid": 3, "missing": 3, "empty": 2, "negative": 2, "duplicate": 3, "odd": 0.4, "null": 0.4,
-                 "wrong-type": 0.15, "unknown-field": 0.3}
+PATH_WEIGHTS = [
+    (re.compile(pattern), factor)
+    for pattern, factor in [
+        (r"[tT]emplate\.spec\.(?!restartPolicy|activeDeadline|ephemeralContainers$)\w+[.\[]", 0.03),
+        (r"(^|\.)metadata\.(?!name$)", 0.08),
+        (r"(init|ephemeral)Container(Statuse)?s\[", 0.2),
+        (r"inlineVolumeSpec\.\w+\.", 0.05),
+        (
+            r"\.(aws|azure|cephfs|cinder|fc|flex|flocker|gce|gitRepo|gluster|iscsi|photon|portworx|quobyte|rbd|scaleIO|storageos|vsphere)\w*\.",
+            0.3,
+        ),
+    ]
+]
+CLASS_WEIGHTS = {
+    "valid": 3,
+    "missing": 3,
+    "empty": 2,
+    "negative": 2,
+    "duplicate": 3,
+    "odd": 0.4,
+    "null": 0.4,
+    "wrong-type": 0.15,
+    "unknown-field": 0.3,
+}
 
 
 def load(name):
     with open(os.path.join(os.path.dirname(os.path.abspath(__file__)), name)) as file:
-        return json.loads(json.dumps(yaml.load(file, getattr(yaml, "CSafeLoader", yaml.SafeLoader))))  # The round trip copies YAML's shared nodes.
+        return json.loads(
+            json.dumps(yaml.load(file, getattr(yaml, "CSafeLoader", yaml.SafeLoader)))
+        )  # The round trip copies YAML's shared nodes.
 
 
 def load_limits():
     """Returns the entries of `limits.yaml`. Exits if one of them is not in the documented table of limits."""
-    with open(os.path.join(os.path.dirname(os.path.abspath(__file__)), "../../docs/differences-from-upstream.md")) as file:
+    with open(
+        os.path.join(os.path.dirname(os.path.abspath(__file__)), "../../docs/differences-from-upstream.md")
+    ) as file:
         documented = file.read()
     limits = load("limits.yaml")
     for limit in limits:
         if f"| {limit['subject']}" not in documented:
-            sys.exit(f"limits.yaml: the limit on \"{limit['subject']}\" is not documented")
+            sys.exit(f'limits.yaml: the limit on "{limit["subject"]}" is not documented')
     return limits
 
 
@@ -98,7 +117,11 @@ class Seed:
         focus, within = re.compile(self.entry.get("focus", "")), re.compile(within)
         if self._walked[0] is not document:
             self._walked = document, list(self._mutator.mutations(self._catalog.root(document), document))
-        found = [m for m in self._walked[1] if within.match(m.path) and (document["kind"] != self.kind or focus.match(m.path))]
+        found = [
+            m
+            for m in self._walked[1]
+            if within.match(m.path) and (document["kind"] != self.kind or focus.match(m.path))
+        ]
         return Group(op, document, found, weight * self.entry.get("weight", 1))
 
     def groups(self):
@@ -112,7 +135,11 @@ class Seed:
         if "status" in self.entry:
             yield self._group("status", with_status, r"status|spec\.\w+$|metadata\.\w+$", 0.5)
             yield self._group("transition", with_status, "status", 0.2)
-        for op, within in (("resize", "spec"), ("ephemeralcontainers", r"spec\.(ephemeral|\w+$)"), ("finalize", "spec")):
+        for op, within in (
+            ("resize", "spec"),
+            ("ephemeralcontainers", r"spec\.(ephemeral|\w+$)"),
+            ("finalize", "spec"),
+        ):
             if op in ops:
                 yield self._group(op, self.document, within, 0.5)
         if "approval" in ops:
@@ -166,17 +193,26 @@ def draw(groups, budget, seed):
     low, high = 0, budget * 10
     while high - low > 1:
         level = (low + high) // 2
-        low, high = (level, high) if sum(min(len(g.mutations), int(level * g.weight)) for g in groups) <= budget else (low, level)
+        low, high = (
+            (level, high)
+            if sum(min(len(g.mutations), int(level * g.weight)) for g in groups) <= budget
+            else (low, level)
+        )
     for group in groups:
+
         def key(mutation):
             weight = CLASS_WEIGHTS.get(mutation.kind, 1) * path_weight(mutation.path)
             if group.op in ("update", "apply"):
-                weight *= 0.4 ** mutation.added_parents
+                weight *= 0.4**mutation.added_parents
             return rng.expovariate(weight)
 
-        singles = sorted(group.mutations, key=key)[:int(low * group.weight)]
+        singles = sorted(group.mutations, key=key)[: int(low * group.weight)]
         count = math.ceil(len(singles) * EXTRA_FORM_SHARE)
-        group.mutations = singles + draw_pairs(singles, group.mutations, count, extra_rng) + draw_protobuf(group, singles, count, extra_rng)
+        group.mutations = (
+            singles
+            + draw_pairs(singles, group.mutations, count, extra_rng)
+            + draw_protobuf(group, singles, count, extra_rng)
+        )
 
 
 class Side:
@@ -198,8 +234,12 @@ class Side:
         """Waits until the controllers have stopped changing the object."""
         for _ in range(60):
             before, self.stored = self.stored, self.server.get(seed.path)
-            awaited = all(expected == "<absent>" for _, expected, _ in differences(seed.entry.get("await", {}), {
-                key: self.stored.get(key) for key in seed.entry.get("await", {})}))
+            awaited = all(
+                expected == "<absent>"
+                for _, expected, _ in differences(
+                    seed.entry.get("await", {}), {key: self.stored.get(key) for key in seed.entry.get("await", {})}
+                )
+            )
             if before == self.stored and awaited:
                 return
             time.sleep(0.3)
@@ -212,9 +252,21 @@ class Side:
 
     def remove(self, seed):
         for _ in range(50):
-            if self.server.send(Request("DELETE", seed.path, {"gracePeriodSeconds": 0, "propagationPolicy": "Background"})).code == 404:
+            if (
+                self.server.send(
+                    Request("DELETE", seed.path, {"gracePeriodSeconds": 0, "propagationPolicy": "Background"})
+                ).code
+                == 404
+            ):
                 return
-            self.server.send(Request("PATCH", seed.path, {"metadata": {"finalizers": None}}, {"Content-Type": "application/merge-patch+json"}))
+            self.server.send(
+                Request(
+                    "PATCH",
+                    seed.path,
+                    {"metadata": {"finalizers": None}},
+                    {"Content-Type": "application/merge-patch+json"},
+                )
+            )
             if seed.kind == "Namespace":
                 self.server.send(Request("PUT", seed.path + "/finalize", seed.document))
             time.sleep(0.05)
@@ -224,7 +276,12 @@ class Side:
         if op == "create":
             return Request("POST", seed.collection + DRY, mutation.apply(group.document))
         if op == "apply":
-            return Request("PATCH", seed.path + DRY + "&force=true", mutation.apply(group.document), {"Content-Type": "application/apply-patch+yaml"})
+            return Request(
+                "PATCH",
+                seed.path + DRY + "&force=true",
+                mutation.apply(group.document),
+                {"Content-Type": "application/apply-patch+yaml"},
+            )
         if op.startswith("post "):
             return Request("POST", f"{seed.path}/{op[5:]}{DRY}", mutation.apply(group.document))
         if op == "scale":
@@ -278,14 +335,19 @@ class Report:
         """Prints the figures, and returns whether they meet the targets."""
         print(f"{'equal of compared':34}", *(f"{aspect:>13}" for aspect in ASPECTS))
         for key in sorted(self._kinds) + FORMS:
-            print(f"{key:34}", *(f"{self._equal[key, aspect]}/{self._compared[key, aspect]}".rjust(13) for aspect in ASPECTS))
+            print(
+                f"{key:34}",
+                *(f"{self._equal[key, aspect]}/{self._compared[key, aspect]}".rjust(13) for aspect in ASPECTS),
+            )
         print()
         success = bool(self._kinds) and not self.failed_seeds
         for form, (aspect, target) in itertools.product(FORMS, TARGETS.items()):
             equal, compared = self._equal[form, aspect], self._compared[form, aspect]
             if compared:
                 success &= 100 * equal >= target * compared
-                print(f"apidiff, {form}: same {aspect} in {equal} of {compared}, {100 * equal / compared:.2f} % (required: {target} %)")
+                print(
+                    f"apidiff, {form}: same {aspect} in {equal} of {compared}, {100 * equal / compared:.2f} % (required: {target} %)"
+                )
         print(f"apidiff, in total: {self.progress()}")
         for reason, count in sorted(self._not_counted.items()):
             print(f"apidiff, not counted: {count} ({reason})")
@@ -304,8 +366,18 @@ def run_group(seed, group, upstream, ours, pool, report):
         return mutation, expected, compare(expected, actual, request.body, ignore)
 
     def count(mutation, aspects):
-        report.add(seed.kind, mutation.form, aspects, {
-            "seed": seed.label, "op": group.op, "class": mutation.kind, "field": mutation.field, "edits": mutation.describe()})
+        report.add(
+            seed.kind,
+            mutation.form,
+            aspects,
+            {
+                "seed": seed.label,
+                "op": group.op,
+                "class": mutation.kind,
+                "field": mutation.field,
+                "edits": mutation.describe(),
+            },
+        )
 
     _, expected, baseline = one(UNCHANGED)
     if not expected.ok:
@@ -317,12 +389,16 @@ def run_group(seed, group, upstream, ours, pool, report):
 
 def run_table(seed, upstream, ours, report):
     """Compares the Table of the stored seed, which `kubectl get -o wide` prints."""
-    request = Request("GET", seed.path + "?includeObject=None", headers={"Accept": "application/json;as=Table;g=meta.k8s.io;v=v1"})
+    request = Request(
+        "GET", seed.path + "?includeObject=None", headers={"Accept": "application/json;as=Table;g=meta.k8s.io;v=v1"}
+    )
     responses = [side.server.send(request) for side in (upstream, ours)]
     for response in responses:
         response.text = re.sub(r'"(\d+[smhdy]){1,2}"', '"<age>"', response.text)
     aspects = compare(*responses, ignore=re.compile(r"columnDefinitions\[\d+\]\.description"))
-    report.add(seed.kind, "field", aspects, {"seed": seed.label, "op": "table", "class": "seed", "field": "", "edits": []})
+    report.add(
+        seed.kind, "field", aspects, {"seed": seed.label, "op": "table", "class": "seed", "field": "", "edits": []}
+    )
 
 
 def run_seed(seed, groups, upstream, ours, pool, report):
@@ -358,9 +434,18 @@ def run_requests(upstream, ours, report):
         expected, actual = upstream.server.send(request), ours.server.send(request)
         if not entry.get("setup"):
             aspects = compare(expected, actual, body, re.compile(entry["ignore"]) if "ignore" in entry else None)
-            report.add("(requests)", "field", aspects, {
-                "seed": "", "op": method, "class": "request", "field": entry["do"],
-                "edits": [[key, entry[key]] for key in ("headers", "body", "text") if key in entry]})
+            report.add(
+                "(requests)",
+                "field",
+                aspects,
+                {
+                    "seed": "",
+                    "op": method,
+                    "class": "request",
+                    "field": entry["do"],
+                    "edits": [[key, entry[key]] for key in ("headers", "body", "text") if key in entry],
+                },
+            )
 
 
 def interrupt(_number, _frame):
@@ -375,12 +460,16 @@ def main():
     parser.add_argument("ours")
     parser.add_argument("upstream")
     parser.add_argument("--seed", type=int, default=1, help="seed of the random choice of mutations")
-    parser.add_argument("--focus", default="", help="regular expression for seeds, such as v1/Pod; `requests` selects requests.yaml")
+    parser.add_argument(
+        "--focus", default="", help="regular expression for seeds, such as v1/Pod; `requests` selects requests.yaml"
+    )
     parser.add_argument("--ops", default="", help="comma-separated operations, such as create,update,apply,status")
     parser.add_argument("--cases", type=int, default=40000, help="number of one-field mutations")
     parser.add_argument("--jobs", type=int, default=4, help="number of concurrent requests")
     parser.add_argument("--out", default=os.devnull, help="file for the differences, as JSON lines")
-    parser.add_argument("--next-version", action="store_true", help="the servers are configured as next-version.yaml says")
+    parser.add_argument(
+        "--next-version", action="store_true", help="the servers are configured as next-version.yaml says"
+    )
     options = parser.parse_args()
 
     limits = load_limits()
@@ -409,7 +498,11 @@ def main():
         log("no seed for", *missing)
     ops = set(filter(None, options.ops.split(",")))
     gc.disable()  # The mutations have no cycles, and scanning them again and again costs more than creating them.
-    plan = [(seed, [g for g in seed.groups() if not ops or g.op in ops]) for seed in seeds if re.search(options.focus, seed.label)]
+    plan = [
+        (seed, [g for g in seed.groups() if not ops or g.op in ops])
+        for seed in seeds
+        if re.search(options.focus, seed.label)
+    ]
     groups = [group for _, of_seed in plan for group in of_seed]
     log(sum(len(g.mutations) for g in groups), "mutations to draw from")
     draw(groups, options.cases, options.seed)

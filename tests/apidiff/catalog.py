@@ -11,7 +11,9 @@ class Resource:
     verbs: list
 
     def collection(self, namespace):
-        return f"{self.prefix}/namespaces/{namespace}/{self.plural}" if self.namespaced else f"{self.prefix}/{self.plural}"
+        return (
+            f"{self.prefix}/namespaces/{namespace}/{self.plural}" if self.namespaced else f"{self.prefix}/{self.plural}"
+        )
 
 
 def prefix_of(api_version):
@@ -29,7 +31,9 @@ class Catalog:
         prefix = prefix_of(api_version)
         for found in self._upstream.get(prefix)["resources"]:
             if "/" not in found["name"]:
-                self._resources[api_version, found["kind"]] = Resource(prefix, found["name"], found["namespaced"], found["verbs"])
+                self._resources[api_version, found["kind"]] = Resource(
+                    prefix, found["name"], found["namespaced"], found["verbs"]
+                )
         for name, schema in self._upstream.get("/openapi/v3" + prefix)["components"]["schemas"].items():
             self._schemas[name] = schema
             for gvk in schema.get("x-kubernetes-group-version-kind", []):

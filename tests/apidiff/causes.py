@@ -1,6 +1,6 @@
 """Groups the differences that `apidiff.py --out` wrote by their probable cause.
 
-    python3 causes.py differences.jsonl [we-accept|we-reject|code|values|object|causes|wording|warnings ...]
+python3 causes.py differences.jsonl [we-accept|we-reject|code|values|object|causes|wording|warnings ...]
 """
 
 import collections
@@ -35,7 +35,12 @@ def signatures(case):
     aspect = "values" if "values" in case else "object"
     for path, upstream, ours in sorted(case.get(aspect, []), key=lambda found: "managedFields" in found[0])[:1]:
         where = "managedFields " if "managedFields" in path else ""
-        yield aspect, where + tail(path) + (" only ours" if upstream == ABSENT else " only upstream" if ours == ABSENT else " differs")
+        yield (
+            aspect,
+            where
+            + tail(path)
+            + (" only ours" if upstream == ABSENT else " only upstream" if ours == ABSENT else " differs"),
+        )
     # A different code implies different causes, and those imply different messages. Only the first is reported.
     for aspect in ["warnings"] + ([] if "verdict" in case else ["causes"] if "causes" in case else ["wording"]):
         if aspect in case:
@@ -54,16 +59,31 @@ def main():
         for case in map(json.loads, file):
             for key in signatures(case):
                 groups[key].append(case)
-    for aspect in sys.argv[2:] or ["we-accept", "we-reject", "code", "values", "object", "causes", "wording", "warnings"]:
+    for aspect in sys.argv[2:] or [
+        "we-accept",
+        "we-reject",
+        "code",
+        "values",
+        "object",
+        "causes",
+        "wording",
+        "warnings",
+    ]:
         found = sorted((cases for (of, _), cases in groups.items() if of == aspect), key=len, reverse=True)
         print(f"== {aspect}: {sum(map(len, found))} cases in {len(found)} groups")
         for cases in found:
-            case = min(cases, key=lambda c: (c["form"] != "field", c["op"] != "create", len(c["edits"]), len(str(c["edits"]))))
+            case = min(
+                cases, key=lambda c: (c["form"] != "field", c["op"] != "create", len(c["edits"]), len(str(c["edits"])))
+            )
             kinds = collections.Counter(c["kind"] for c in cases)
-            names = ",".join(kind for kind, _ in kinds.most_common(3)) + (f",+{len(kinds) - 3}" if len(kinds) > 3 else "")
+            names = ",".join(kind for kind, _ in kinds.most_common(3)) + (
+                f",+{len(kinds) - 3}" if len(kinds) > 3 else ""
+            )
             request = case["field"] if case["class"] == "request" else f"{case['seed']} {case['op']} {case['form']}"
             shown = case.get("messages", case["causes"]) if aspect == "causes" else case.get(aspect) or case["verdict"]
-            print(f"{len(cases):4} {names}: {request} {short(case['edits'] if case['form'] == 'pair' else case['edits'][-1:], 300)}")
+            print(
+                f"{len(cases):4} {names}: {request} {short(case['edits'] if case['form'] == 'pair' else case['edits'][-1:], 300)}"
+            )
             if aspect in ("object", "values"):
                 print("      ", short(shown, 300))
             else:

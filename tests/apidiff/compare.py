@@ -1,12 +1,12 @@
 """Compares two responses to one request. Each aspect is counted separately:
 
-    verdict   the HTTP status code
-    object    the returned object, if both servers accept the request
-    values    the same without managedFields, and with null equal to absent
-    causes    the fields and types of the causes, if both servers reject the request
-    messages  the error messages, if both servers reject the request
-    wording   the same without quoted objects and diffs, which upstream prints from its internal Go types
-    warnings  the Warning headers, if the verdicts agree
+verdict   the HTTP status code
+object    the returned object, if both servers accept the request
+values    the same without managedFields, and with null equal to absent
+causes    the fields and types of the causes, if both servers reject the request
+messages  the error messages, if both servers reject the request
+wording   the same without quoted objects and diffs, which upstream prints from its internal Go types
+warnings  the Warning headers, if the verdicts agree
 """
 
 import json
@@ -19,16 +19,19 @@ ASPECTS = ["verdict", "object", "values", "causes", "messages", "wording", "warn
 ABSENT = "<absent>"
 _YEAR = time.gmtime().tm_year
 # Values that differ between runs. The seeds' own times (2019 to 2021) and UIDs (eight leading zeros) do not match.
-VOLATILE = [(re.compile(pattern), placeholder) for pattern, placeholder in [
-    (r"(?!0{8})[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", "<uid>"),
-    (rf"({_YEAR}|{_YEAR + 1})-\d\d-\d\d[T ]\d\d:\d\d:\d\d(\.\d+)?Z?", "<now>"),
-    (r"(kube-api-access-|generated-)[a-z0-9]{5}", r"\1<random>"),
-    (r"0x[0-9a-f]{8,}", "<pointer>"),
-    (r"Key: /registry/", "Key: /"),  # Upstream's dry runs omit the prefix.
-    (r"10\.96\.0\.0/\d+", "<service range>"),
-    (r"kubernetes\.default\.svc\.cluster\.local", "kubernetes.default.svc"),
-    (r'("(?:resourceVersion|continue|token)": ?")[^"]+', r"\1<opaque>"),
-]]
+VOLATILE = [
+    (re.compile(pattern), placeholder)
+    for pattern, placeholder in [
+        (r"(?!0{8})[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", "<uid>"),
+        (rf"({_YEAR}|{_YEAR + 1})-\d\d-\d\d[T ]\d\d:\d\d:\d\d(\.\d+)?Z?", "<now>"),
+        (r"(kube-api-access-|generated-)[a-z0-9]{5}", r"\1<random>"),
+        (r"0x[0-9a-f]{8,}", "<pointer>"),
+        (r"Key: /registry/", "Key: /"),  # Upstream's dry runs omit the prefix.
+        (r"10\.96\.0\.0/\d+", "<service range>"),
+        (r"kubernetes\.default\.svc\.cluster\.local", "kubernetes.default.svc"),
+        (r'("(?:resourceVersion|continue|token)": ?")[^"]+', r"\1<opaque>"),
+    ]
+]
 # Fields that the server allocates unless the request sets them.
 ALLOCATED = re.compile(r"spec\.(clusterIPs?(\[\d\])?|ports\[\d+\]\.nodePort|healthCheckNodePort)")
 # Fields that depend on the client's identity.
@@ -40,8 +43,10 @@ IDENTITY_FIELDS = {
     "TokenRequest": re.compile(r"status\.expirationTimestamp"),
 }
 # Upstream makes these checks only when it stores or allocates, so its dry runs cannot be compared.
-NOT_IN_DRY_RUNS = re.compile(r"provided port is (not in the valid range|already allocated)|resourceVersion should not be set"
-                             r"|Non-matching dry-run options")
+NOT_IN_DRY_RUNS = re.compile(
+    r"provided port is (not in the valid range|already allocated)|resourceVersion should not be set"
+    r"|Non-matching dry-run options"
+)
 
 
 def mask_volatile(text):
@@ -63,7 +68,9 @@ def parsed(response):
         # The controllers' entries depend on timing.
         metadata["managedFields"] = {
             "/".join(filter(None, (e.get("manager"), e.get("operation"), e.get("subresource")))): e
-            for e in metadata["managedFields"] if e.get("manager", "").startswith("apidiff")}
+            for e in metadata["managedFields"]
+            if e.get("manager", "").startswith("apidiff")
+        }
     return document
 
 
@@ -127,16 +134,24 @@ def compare(upstream_response, our_response, sent=None, ignore=None):
     aspects = {"verdict": None}
     if upstream_response.code != our_response.code:
         side = "code" if upstream_response.ok == our_response.ok else "we-accept" if our_response.ok else "we-reject"
-        aspects["verdict"] = {"side": side, "codes": [upstream_response.code, our_response.code],
-                      "upstream": [] if upstream_response.ok else _messages(upstream), "ours": [] if our_response.ok else _messages(ours)}
+        aspects["verdict"] = {
+            "side": side,
+            "codes": [upstream_response.code, our_response.code],
+            "upstream": [] if upstream_response.ok else _messages(upstream),
+            "ours": [] if our_response.ok else _messages(ours),
+        }
     if upstream_response.ok != our_response.ok:
         return aspects
     if upstream_response.ok:
         aspects["object"] = list(_object_differences(upstream, ours, sent, ignore)) or None
     else:
-        aspects["causes"] = _one_sided(*([f"{c.get('field', '')} {c.get('reason', '')}" for c in _causes(s)] for s in (upstream, ours)))
+        aspects["causes"] = _one_sided(
+            *([f"{c.get('field', '')} {c.get('reason', '')}" for c in _causes(s)] for s in (upstream, ours))
+        )
         aspects["messages"] = _one_sided(_messages(upstream), _messages(ours))
-    aspects["warnings"] = _one_sided(map(mask_volatile, upstream_response.warnings), map(mask_volatile, our_response.warnings))
+    aspects["warnings"] = _one_sided(
+        map(mask_volatile, upstream_response.warnings), map(mask_volatile, our_response.warnings)
+    )
     return aspects
 
 
@@ -146,7 +161,9 @@ def without_baseline(aspects, baseline):
         known = {path for path, _, _ in baseline["object"]}
         aspects["object"] = [d for d in aspects["object"] if d[0] not in known] or None
     if aspects.get("warnings") and baseline.get("warnings"):
-        aspects["warnings"] = _one_sided(*(set(aspects["warnings"][side]) - set(baseline["warnings"][side]) for side in ("upstream", "ours")))
+        aspects["warnings"] = _one_sided(
+            *(set(aspects["warnings"][side]) - set(baseline["warnings"][side]) for side in ("upstream", "ours"))
+        )
     return aspects
 
 
@@ -167,9 +184,16 @@ def reason_not_counted(aspects, limits):
 def with_lenient_aspects(aspects):
     """Adds the aspects `values` and `wording`."""
     if "object" in aspects:
-        aspects["values"] = [[path, upstream, ours] for path, upstream, ours in aspects["object"] or []
-                             if "managedFields" not in path and not (upstream is None and ours in (ABSENT, []))] or None
+        aspects["values"] = [
+            [path, upstream, ours]
+            for path, upstream, ours in aspects["object"] or []
+            if "managedFields" not in path and not (upstream is None and ours in (ABSENT, []))
+        ] or None
     if "messages" in aspects:
-        aspects["wording"] = aspects["messages"] and _one_sided(*(
-            [re.sub(r"[{\[][\"{}\]].*[}\]]", "{}", message.split("\n")[0]) for message in aspects["messages"][side]] for side in ("upstream", "ours")))
+        aspects["wording"] = aspects["messages"] and _one_sided(
+            *(
+                [re.sub(r"[{\[][\"{}\]].*[}\]]", "{}", message.split("\n")[0]) for message in aspects["messages"][side]]
+                for side in ("upstream", "ours")
+            )
+        )
     return aspects

@@ -15,13 +15,48 @@ TIME, MICRO_TIME = "2020-01-02T03:04:05Z", "2020-01-02T03:04:05.000006Z"
 
 # Named types that are leaves in JSON, with (class of the change, value) pairs. The first value is the sample.
 SCALARS = {
-    "Quantity": [("valid", "1"), ("valid", "1500m"), ("valid", "0.5"), ("valid", "1024Mi"), ("valid", 2), ("valid", "1e3"),
-                 ("valid", "1.5Gi"), ("odd", "0.0001"), ("odd", "100m"), ("empty", "0"), ("empty", ""), ("negative", "-1"),
-                 ("huge", "9999999Ei"), ("bad-name", "1GB")],
-    "IntOrString": [("valid", 1), ("valid", "http"), ("valid", "50%"), ("odd", "80"), ("empty", 0), ("empty", ""),
-                    ("empty", "0%"), ("negative", -1), ("huge", 70000), ("huge", "101%"), ("bad-name", "Bad_Name!")],
-    "Time": [("valid", TIME), ("valid", "2019-06-01T12:00:00+02:00"), ("odd", MICRO_TIME), ("empty", ""), ("bad-name", "yesterday")],
-    "MicroTime": [("valid", MICRO_TIME), ("valid", "2021-01-01T00:00:00.000000Z"), ("odd", TIME), ("bad-name", "yesterday")],
+    "Quantity": [
+        ("valid", "1"),
+        ("valid", "1500m"),
+        ("valid", "0.5"),
+        ("valid", "1024Mi"),
+        ("valid", 2),
+        ("valid", "1e3"),
+        ("valid", "1.5Gi"),
+        ("odd", "0.0001"),
+        ("odd", "100m"),
+        ("empty", "0"),
+        ("empty", ""),
+        ("negative", "-1"),
+        ("huge", "9999999Ei"),
+        ("bad-name", "1GB"),
+    ],
+    "IntOrString": [
+        ("valid", 1),
+        ("valid", "http"),
+        ("valid", "50%"),
+        ("odd", "80"),
+        ("empty", 0),
+        ("empty", ""),
+        ("empty", "0%"),
+        ("negative", -1),
+        ("huge", 70000),
+        ("huge", "101%"),
+        ("bad-name", "Bad_Name!"),
+    ],
+    "Time": [
+        ("valid", TIME),
+        ("valid", "2019-06-01T12:00:00+02:00"),
+        ("odd", MICRO_TIME),
+        ("empty", ""),
+        ("bad-name", "yesterday"),
+    ],
+    "MicroTime": [
+        ("valid", MICRO_TIME),
+        ("valid", "2021-01-01T00:00:00.000000Z"),
+        ("odd", TIME),
+        ("bad-name", "yesterday"),
+    ],
     "RawExtension": [("valid", {"a": 1}), ("empty", {}), ("odd", "text"), ("odd", [1]), ("huge", {"a": "x" * 11000})],
     "JSON": [("valid", "a"), ("valid", 1), ("valid", {"a": 1}), ("empty", {}), ("odd", [1])],
     "FieldsV1": [("valid", {"f:metadata": {}}), ("bad-name", {"x": 1})],
@@ -30,9 +65,20 @@ SCALARS = {
     "JSONSchemaPropsOrStringArray": [("valid", ["a"]), ("valid", {"type": "string"})],
     "CustomResourceSubresourceStatus": [("valid", {})],
 }
-STRINGS = [("empty", ""), ("bad-name", "Bad_Name!"), ("huge", "a" * 300), ("odd", "a" * 64), ("odd", "dotted.name"),
-           ("odd", "Upper"), ("odd", "1digit"), ("odd", "../up"), ("odd", "/root"), ("odd", " spaced "), ("odd", "*"),
-           ("wrong-type", 7)]
+STRINGS = [
+    ("empty", ""),
+    ("bad-name", "Bad_Name!"),
+    ("huge", "a" * 300),
+    ("odd", "a" * 64),
+    ("odd", "dotted.name"),
+    ("odd", "Upper"),
+    ("odd", "1digit"),
+    ("odd", "../up"),
+    ("odd", "/root"),
+    ("odd", " spaced "),
+    ("odd", "*"),
+    ("wrong-type", 7),
+]
 ADDRESSES = ["192.000.002.010", "::ffff:192.0.2.10", "2001:DB8:0::1", "0.0.0.0", "127.0.0.1", "224.0.0.1", "fe80::1"]
 NETWORKS = ["192.0.2.9/24", "192.000.002.000/24", "2001:DB8::/64", "0.0.0.0/0", "192.0.2.1"]
 KEYS = ["", "Bad Key!", "a" * 300, "example.com/key", "kubernetes.io/key"]
@@ -68,9 +114,11 @@ def combined(first, second):
     # Two fields of an added object share the edit that adds it.
     extra = tuple(edit for edit in second.edits if edit not in first.edits)
     target = first.edits[-1][0]
-    if second.edits[-1] not in extra or any(path[:len(target)] == target[:len(path)] for path, _ in extra):
+    if second.edits[-1] not in extra or any(path[: len(target)] == target[: len(path)] for path, _ in extra):
         return None
-    return Mutation(first.edits + extra, f"{first.field}+{second.field}", f"{first.kind}+{second.kind}", first.added_parents, "pair")
+    return Mutation(
+        first.edits + extra, f"{first.field}+{second.field}", f"{first.kind}+{second.kind}", first.added_parents, "pair"
+    )
 
 
 @cache
@@ -122,8 +170,17 @@ class Mutator:
         if kind in ("integer", "number"):
             top = 2**31 - 1 if schema.get("format") == "int32" else 2**63 - 1
             return [g for g in given if not isinstance(g[1], str)] + [
-                ("valid", 1), ("valid", 5), ("empty", 0), ("negative", -1), ("huge", top), ("huge", 70000), ("odd", 101),
-                ("wrong-type", top + 1), ("wrong-type", "1"), ("wrong-type", 1.5)]
+                ("valid", 1),
+                ("valid", 5),
+                ("empty", 0),
+                ("negative", -1),
+                ("huge", top),
+                ("huge", 70000),
+                ("odd", 101),
+                ("wrong-type", top + 1),
+                ("wrong-type", "1"),
+                ("wrong-type", 1.5),
+            ]
         if kind != "string":
             return None
         given = [g for g in given if isinstance(g[1], str)]
@@ -131,7 +188,11 @@ class Mutator:
             return given + [("valid", "dmFsdWU="), ("empty", ""), ("bad-name", "not base64!")]
         if "enum" in schema:
             known = sorted((v for v in schema["enum"] if v), key=lambda v: ("valid", v) not in given)
-            return [("valid", v) for v in known] + [("empty", ""), ("bad-enum", "Bogus"), ("bad-enum", known[0].swapcase())]
+            return [("valid", v) for v in known] + [
+                ("empty", ""),
+                ("bad-enum", "Bogus"),
+                ("bad-enum", known[0].swapcase()),
+            ]
         given = given or [("valid", "sample"), ("valid", "other")]
         if re.fullmatch(r"[\d.]{7,}", given[0][1]):
             given += [("odd", v) for v in ADDRESSES]
@@ -181,7 +242,7 @@ class Mutator:
                 for key in keys:
                     if key not in value:
                         yield change(kind, sample, path + (key,))
-            for key in list(value)[:3 if isinstance(sample, dict) else 2]:
+            for key in list(value)[: 3 if isinstance(sample, dict) else 2]:
                 yield change("missing", REMOVE, path + (key,))
                 yield change("null", None, path + (key,))
                 yield from self._walk(inner, value[key], path + (key,), field, before, added_parents, ancestors)
@@ -190,7 +251,9 @@ class Mutator:
                 yield change("empty", {})
             yield change("unknown-field", 1, path + ("noSuchField",))
             if ancestors.count(name) < 3 or not name:
-                yield from self._properties(name or field, schema, value, path, before, added_parents, ancestors + (name,))
+                yield from self._properties(
+                    name or field, schema, value, path, before, added_parents, ancestors + (name,)
+                )
 
     def _list(self, schema, value, path, field, change):
         item = self._sample(schema["items"], field)
@@ -211,7 +274,9 @@ class Mutator:
 
     def _properties(self, name, schema, value, path, before, added_parents, ancestors):
         union = self._values["unions"].get(name, {})
-        members = union.get("of") or [key for key in schema.get("properties", {}) if key not in union.get("except", [key])]
+        members = union.get("of") or [
+            key for key in schema.get("properties", {}) if key not in union.get("except", [key])
+        ]
         for key, inner in schema.get("properties", {}).items():
             field, at = f"{name}.{key}", path + (key,)
             if field in self._values["skip"] or (not path and key in ("apiVersion", "kind")):
@@ -234,4 +299,12 @@ class Mutator:
             yield Mutation(addition, field, "valid", added_parents)
             leaf = not isinstance(sample, (dict, list))
             if ancestors.count(self._resolve(inner.get("items", inner))[0] or None) == 0:
-                yield from self._walk(inner, sample, at, field, before + preparation if leaf else addition, added_parents + (not leaf), ancestors)
+                yield from self._walk(
+                    inner,
+                    sample,
+                    at,
+                    field,
+                    before + preparation if leaf else addition,
+                    added_parents + (not leaf),
+                    ancestors,
+                )

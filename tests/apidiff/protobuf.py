@@ -62,7 +62,10 @@ def _field(number, field_type, value):
     if field_type.startswith("[]"):
         return b"".join(_field(number, field_type[2:], item) for item in value)
     if field_type.startswith("{}"):
-        return b"".join(_delimited(number, _field(1, "string", key) + _field(2, field_type[2:], item)) for key, item in value.items())
+        return b"".join(
+            _delimited(number, _field(1, "string", key) + _field(2, field_type[2:], item))
+            for key, item in value.items()
+        )
     if field_type in ("bool", "int32", "int64"):
         return _integer(number, value)
     if field_type == "double":
@@ -86,7 +89,9 @@ def _content(field_type, value):
             return _integer(1, 1) + _integer(2, 0) + _field(3, "string", value)
         case "time" | "micro-time", str():
             time = datetime.fromisoformat(value)
-            return _integer(1, int(time.timestamp())) + _integer(2, time.microsecond * 1000 if field_type == "micro-time" else 0)
+            return _integer(1, int(time.timestamp())) + _integer(
+                2, time.microsecond * 1000 if field_type == "micro-time" else 0
+            )
         case "json" | "raw-extension" | "fields-v1", _:
             return _delimited(1, json.dumps(value, separators=(",", ":")).encode())
         case "strings", list():

@@ -105,10 +105,22 @@ def start_fleet(processes, options, node_count):
         if is_mirror:
             # containerd uses `_default` for every registry that has no directory of its own.
             (node / "certs.d/_default").mkdir(parents=True)
-            (node / "certs.d/_default/hosts.toml").write_text(f'[host."{options.images}"]\ncapabilities = ["pull", "resolve"]\n')
-    processes.start("roadstead", options.binary, "up", f"--data={data}", f"--nodes={node_count}", f"--cells={options.replicas}",
-                    "--no-backup", "--idle-after=0", "--hibernate-after=0",
-                    f"--gateway=127.0.0.1:{free_port()}", f"--manager=127.0.0.1:{free_port()}")
+            (node / "certs.d/_default/hosts.toml").write_text(
+                f'[host."{options.images}"]\ncapabilities = ["pull", "resolve"]\n'
+            )
+    processes.start(
+        "roadstead",
+        options.binary,
+        "up",
+        f"--data={data}",
+        f"--nodes={node_count}",
+        f"--cells={options.replicas}",
+        "--no-backup",
+        "--idle-after=0",
+        "--hibernate-after=0",
+        f"--gateway=127.0.0.1:{free_port()}",
+        f"--manager=127.0.0.1:{free_port()}",
+    )
     processes.wait_until("the fleet", lambda: "ready in" in (processes.out / "roadstead.log").read_text())
     if options.upgrade_to:
         upgrade = [options.binary, "cluster", "upgrade", "demo", f"--to={options.upgrade_to}", "--yes"]
@@ -128,29 +140,68 @@ def start_upstream(processes, apiserver_flags):
     subprocess.run(["openssl", "genrsa", "-out", key, "2048"], check=True, capture_output=True)
     (data / "tokens.csv").write_text(f"{token},admin,admin,system:masters\n")
     kubeconfig = data / "upstream.kubeconfig"
-    cluster = {"server": f"https://127.0.0.1:{port}", "tls-server-name": "kubernetes", "certificate-authority": str(certificate)}
-    kubeconfig.write_text(json.dumps({
-        "current-context": "upstream", "contexts": [{"name": "upstream", "context": {"cluster": "upstream", "user": "admin"}}],
-        "clusters": [{"name": "upstream", "cluster": cluster}], "users": [{"name": "admin", "user": {"token": token}}]}))
-    processes.start("etcd", "etcd", "--data-dir=etcd", f"--listen-client-urls={etcd}", f"--advertise-client-urls={etcd}",
-                    f"--listen-peer-urls=http://127.0.0.1:{free_port()}")
+    cluster = {
+        "server": f"https://127.0.0.1:{port}",
+        "tls-server-name": "kubernetes",
+        "certificate-authority": str(certificate),
+    }
+    kubeconfig.write_text(
+        json.dumps(
+            {
+                "current-context": "upstream",
+                "contexts": [{"name": "upstream", "context": {"cluster": "upstream", "user": "admin"}}],
+                "clusters": [{"name": "upstream", "cluster": cluster}],
+                "users": [{"name": "admin", "user": {"token": token}}],
+            }
+        )
+    )
+    processes.start(
+        "etcd",
+        "etcd",
+        "--data-dir=etcd",
+        f"--listen-client-urls={etcd}",
+        f"--advertise-client-urls={etcd}",
+        f"--listen-peer-urls=http://127.0.0.1:{free_port()}",
+    )
     # The advertised address is only written to the `kubernetes` Service's endpoints, which refuse loopback.
-    processes.start("kube-apiserver", "kube-apiserver", f"--etcd-servers={etcd}", "--cert-dir=certs", "--bind-address=127.0.0.1",
-                    f"--secure-port={port}", "--advertise-address=192.0.2.10", "--service-cluster-ip-range=10.96.0.0/16",
-                    "--token-auth-file=tokens.csv", "--authorization-mode=Node,RBAC", "--allow-privileged",
-                    "--enable-admission-plugins=NodeRestriction", f"--service-account-key-file={key}",
-                    f"--service-account-signing-key-file={key}", "--service-account-issuer=https://kubernetes.default.svc",
-                    *apiserver_flags)
+    processes.start(
+        "kube-apiserver",
+        "kube-apiserver",
+        f"--etcd-servers={etcd}",
+        "--cert-dir=certs",
+        "--bind-address=127.0.0.1",
+        f"--secure-port={port}",
+        "--advertise-address=192.0.2.10",
+        "--service-cluster-ip-range=10.96.0.0/16",
+        "--token-auth-file=tokens.csv",
+        "--authorization-mode=Node,RBAC",
+        "--allow-privileged",
+        "--enable-admission-plugins=NodeRestriction",
+        f"--service-account-key-file={key}",
+        f"--service-account-signing-key-file={key}",
+        "--service-account-issuer=https://kubernetes.default.svc",
+        *apiserver_flags,
+    )
     get = ["kubectl", f"--kubeconfig={kubeconfig}", "get", "--raw"]
     processes.wait_until("kube-apiserver", lambda: succeeds(*get, "/readyz"))
-    processes.start("kube-controller-manager", "kube-controller-manager", f"--kubeconfig={kubeconfig}", "--leader-elect=false",
-                    "--secure-port=0", f"--service-account-private-key-file={key}", f"--root-ca-file={certificate}")
-    processes.wait_until("kube-controller-manager", lambda: succeeds(*get, "/api/v1/namespaces/default/serviceaccounts/default"))
+    processes.start(
+        "kube-controller-manager",
+        "kube-controller-manager",
+        f"--kubeconfig={kubeconfig}",
+        "--leader-elect=false",
+        "--secure-port=0",
+        f"--service-account-private-key-file={key}",
+        f"--root-ca-file={certificate}",
+    )
+    processes.wait_until(
+        "kube-controller-manager", lambda: succeeds(*get, "/api/v1/namespaces/default/serviceaccounts/default")
+    )
     return kubeconfig
 
 
 def run_apidiff(options, out):
     """Returns whether the targets are met, and the lines of the summary."""
+
     def tool(name, *arguments):
         with open(out / f"{name}.txt", "w") as file:
             process = subprocess.Popen([sys.executable, HERE.parent / f"apidiff/{name}.py", *arguments], stdout=file)
@@ -177,7 +228,14 @@ def run_apidiff(options, out):
         kubeconfigs = [start_fleet(processes, options, 0), start_upstream(processes, apiserver_flags)]
         if not options.focus:
             tool("surface", *kubeconfigs, "discovery", "openapi", "defaults", "metrics")
-        success = tool("apidiff", *kubeconfigs, f"--seed={options.seed}", f"--focus={options.focus}", f"--out={differences}", *tester_flags)
+        success = tool(
+            "apidiff",
+            *kubeconfigs,
+            f"--seed={options.seed}",
+            f"--focus={options.focus}",
+            f"--out={differences}",
+            *tester_flags,
+        )
     tool("causes", differences)
     lines = [line for line in (out / "apidiff.txt").read_text().splitlines() if line.startswith("apidiff, ")]
     return success, lines or ["apidiff: no case was compared"]
@@ -185,15 +243,25 @@ def run_apidiff(options, out):
 
 def read_report(path):
     """Returns {full name: result} from a Ginkgo report. A suite's setup and teardown are named by their node type."""
-    results = [result for suite in json.loads(path.read_text()) for result in suite["SpecReports"] or []] if path.exists() else []
-    return {" ".join(filter(None, (r["ContainerHierarchyTexts"] or []) + [r["LeafNodeText"]])) if r["LeafNodeType"] == "It"
-            else r["LeafNodeType"]: r for r in results}
+    results = (
+        [result for suite in json.loads(path.read_text()) for result in suite["SpecReports"] or []]
+        if path.exists()
+        else []
+    )
+    return {
+        " ".join(filter(None, (r["ContainerHierarchyTexts"] or []) + [r["LeafNodeText"]]))
+        if r["LeafNodeType"] == "It"
+        else r["LeafNodeType"]: r
+        for r in results
+    }
 
 
 def select_specs(suite, options, out):
     """Returns the names of the specs to run."""
     report = out / "all-specs.json"
-    subprocess.run(["e2e.test", "--ginkgo.dry-run", f"--ginkgo.json-report={report}"], check=True, stdout=subprocess.DEVNULL)
+    subprocess.run(
+        ["e2e.test", "--ginkgo.dry-run", f"--ginkgo.json-report={report}"], check=True, stdout=subprocess.DEVNULL
+    )
     names = sorted(name for name, result in read_report(report).items() if result["LeafNodeType"] == "It")
     report.unlink()
     if suite == "conformance":
@@ -206,7 +274,11 @@ def select_specs(suite, options, out):
                 sys.exit(f"exclusions.yaml: no spec matches {pattern}; is e2e.test from Kubernetes 1.36?")
             excluded |= matches
         names = [name for name in names if name not in excluded]
-    names = [name for name in names if re.search(options.focus, name) and not (options.skip and re.search(options.skip, name))]
+    names = [
+        name
+        for name in names
+        if re.search(options.focus, name) and not (options.skip and re.search(options.skip, name))
+    ]
     if options.sample:
         names = sorted(random.Random(options.seed).sample(names, min(options.sample, len(names))))
     if not names:
@@ -228,16 +300,34 @@ def run_specs(suite, options, out):
         kubeconfig = start_fleet(processes, options, 2)
         for batch, specs in filter(lambda item: item[1], batches.items()):
             print(f"{suite}: running {len(specs)} {batch} specs; see {out}/{batch}.log", file=sys.stderr)
-            chunks = (specs[start:start + SPECS_PER_ARGUMENT] for start in range(0, len(specs), SPECS_PER_ARGUMENT))
+            chunks = (specs[start : start + SPECS_PER_ARGUMENT] for start in range(0, len(specs), SPECS_PER_ARGUMENT))
             focus = [f"--focus=^Kubernetes e2e suite (?:{'|'.join(map(re.escape, chunk))})$" for chunk in chunks]
             procs = 1 if batch == "serial" else min(options.procs, len(specs))
-            processes.start(batch, "ginkgo", f"--procs={procs}", f"--seed={options.seed}", "--timeout=24h", "--no-color",
-                            "--silence-skips", "--randomize-all", f"--output-dir={out}", f"--json-report={batch}.json", *focus, shutil.which("e2e.test"),
-                            "--", f"--kubeconfig={kubeconfig}", "--provider=skeleton", "--disable-log-dump").wait()
+            processes.start(
+                batch,
+                "ginkgo",
+                f"--procs={procs}",
+                f"--seed={options.seed}",
+                "--timeout=24h",
+                "--no-color",
+                "--silence-skips",
+                "--randomize-all",
+                f"--output-dir={out}",
+                f"--json-report={batch}.json",
+                *focus,
+                shutil.which("e2e.test"),
+                "--",
+                f"--kubeconfig={kubeconfig}",
+                "--provider=skeleton",
+                "--disable-log-dump",
+            ).wait()
             report = read_report(out / f"{batch}.json")
             results |= {name: report.get(name, {"State": "not run"}) for name in specs}
-            problems += [f"{suite}: {name} failed; see {out}/{batch}.log" for name, result in report.items()
-                         if result["LeafNodeType"] != "It" and result["State"] not in ("passed", "skipped")]
+            problems += [
+                f"{suite}: {name} failed; see {out}/{batch}.log"
+                for name, result in report.items()
+                if result["LeafNodeType"] != "It" and result["State"] not in ("passed", "skipped")
+            ]
     return summarize(suite, results, problems, out)
 
 
@@ -256,26 +346,49 @@ def summarize(suite, results, problems, out):
             counted[sig] += 1
             passed[sig] += result["State"] == "passed"
     share = 100 * passed.total() / max(counted.total(), 1)
-    lines = [f"{suite}: {passed.total()} of {counted.total()} passed, {share:.2f} % (required: {TARGETS[suite]} %); "
-             f"{len(results) - counted.total()} more skipped themselves"]
+    lines = [
+        f"{suite}: {passed.total()} of {counted.total()} passed, {share:.2f} % (required: {TARGETS[suite]} %); "
+        f"{len(results) - counted.total()} more skipped themselves"
+    ]
     lines += [f"  {sig}: {passed[sig]} of {counted[sig]}" for sig in sorted(counted)]
     return share >= TARGETS[suite] and not problems, lines + problems
 
 
 def parse_arguments():
     parser = argparse.ArgumentParser(prog="cargo xtask conformance", description=__doc__.splitlines()[0])
-    parser.add_argument("--upstream", required=True, type=Path, metavar="DIR", help="directory with upstream's programs")
-    parser.add_argument("--suite", action="append", choices=PROGRAMS, help="suite to run; may be repeated (default: all)")
-    parser.add_argument("--focus", default="", metavar="REGEX", help="run only the matching specs, or apidiff's matching seed objects")
+    parser.add_argument(
+        "--upstream", required=True, type=Path, metavar="DIR", help="directory with upstream's programs"
+    )
+    parser.add_argument(
+        "--suite", action="append", choices=PROGRAMS, help="suite to run; may be repeated (default: all)"
+    )
+    parser.add_argument(
+        "--focus", default="", metavar="REGEX", help="run only the matching specs, or apidiff's matching seed objects"
+    )
     parser.add_argument("--skip", metavar="REGEX", help="leave out the matching specs")
-    parser.add_argument("--sample", type=int, metavar="N", help="run N random specs, or N mutations (default: all specs, 40,000 mutations)")
-    parser.add_argument("--seed", type=int, default=1, metavar="N", help="seed of the sample and of the order (default: 1)")
-    parser.add_argument("--images", metavar="DIR|URL", help="directory of image tar files to import, or URL of a registry mirror")
-    parser.add_argument("--replicas", type=int, choices=[1, 3], default=3, help="replicas of the cluster's control plane (default: 3)")
+    parser.add_argument(
+        "--sample",
+        type=int,
+        metavar="N",
+        help="run N random specs, or N mutations (default: all specs, 40,000 mutations)",
+    )
+    parser.add_argument(
+        "--seed", type=int, default=1, metavar="N", help="seed of the sample and of the order (default: 1)"
+    )
+    parser.add_argument(
+        "--images", metavar="DIR|URL", help="directory of image tar files to import, or URL of a registry mirror"
+    )
+    parser.add_argument(
+        "--replicas", type=int, choices=[1, 3], default=3, help="replicas of the cluster's control plane (default: 3)"
+    )
     parser.add_argument("--upgrade-to", metavar="VERSION", help="upgrade the cluster from the default version first")
-    parser.add_argument("--procs", type=int, default=8, metavar="N", help="number of specs that run in parallel (default: 8)")
+    parser.add_argument(
+        "--procs", type=int, default=8, metavar="N", help="number of specs that run in parallel (default: 8)"
+    )
     parser.add_argument("--list", action="store_true", help="print the selected specs instead of running them")
-    parser.add_argument("--binary", type=os.path.abspath, metavar="PATH", help="roadstead binary (default: a new release build)")
+    parser.add_argument(
+        "--binary", type=os.path.abspath, metavar="PATH", help="roadstead binary (default: a new release build)"
+    )
     parser.add_argument("--target-dir", required=True, type=Path, help=argparse.SUPPRESS)  # Cargo's; xtask passes it.
     return parser.parse_args()
 
@@ -283,7 +396,11 @@ def parse_arguments():
 def missing_prerequisites(options, suites):
     """Returns a message for each thing that the suites need and that is missing."""
     programs = sorted({program for suite in suites for program in PROGRAMS[suite]})
-    missing = [f"{options.upstream / name} is missing or not executable" for name in programs if not os.access(options.upstream / name, os.X_OK)]
+    missing = [
+        f"{options.upstream / name} is missing or not executable"
+        for name in programs
+        if not os.access(options.upstream / name, os.X_OK)
+    ]
     if options.list:
         return missing
     if options.binary and not os.access(options.binary, os.X_OK):
@@ -299,9 +416,13 @@ def missing_prerequisites(options, suites):
 
 def main():
     options = parse_arguments()
-    suites = [suite for suite in PROGRAMS if suite in (options.suite or PROGRAMS) and not (options.list and suite == "apidiff")]
+    suites = [
+        suite
+        for suite in PROGRAMS
+        if suite in (options.suite or PROGRAMS) and not (options.list and suite == "apidiff")
+    ]
     if missing := missing_prerequisites(options, suites):
-        sys.exit("\n".join(missing + ["See \"Run upstream's test suites\" in CONTRIBUTING.md."]))
+        sys.exit("\n".join(missing + ['See "Run upstream\'s test suites" in CONTRIBUTING.md.']))
     # The build comes after the checks, because it can take half an hour.
     if not options.binary and not options.list:
         subprocess.run([os.environ.get("CARGO", "cargo"), "build", "--release", "--package", "roadstead"], check=True)

@@ -48,7 +48,9 @@ def serve(weed, *ports):
         return {"name": user, "credentials": [{"accessKey": user, "secretKey": f"{user}-secret"}], **rights}
 
     identities = [identity(user, policyNames=[user]) for user in USERS] + [identity("admin", actions=["Admin"])]
-    policies = [{"name": user, "document": policy} for user, policy in zip(USERS, json_blocks("shards.md"), strict=True)]
+    policies = [
+        {"name": user, "document": policy} for user, policy in zip(USERS, json_blocks("shards.md"), strict=True)
+    ]
     Path("users.json").write_text(json.dumps({"identities": identities}))
     Path("iam.json").write_text(json.dumps({"policy": {"defaultEffect": "Deny"}, "policies": policies}))
 

@@ -13,7 +13,9 @@ from processes import start, wait_for_port
 NEUTRON_AGENTS = ["linuxbridge", "dhcp", "l3", "metadata"]
 
 # The packages are only unpacked, so their scripts have not chosen among these alternatives.
-ALTERNATIVES = [f"{table}{suffix}" for table in ("iptables", "ip6tables", "ebtables") for suffix in ("", "-save", "-restore")]
+ALTERNATIVES = [
+    f"{table}{suffix}" for table in ("iptables", "ip6tables", "ebtables") for suffix in ("", "-save", "-restore")
+]
 
 # Without the file systems of cgroups, libvirt changes nothing outside the test's namespaces.
 QEMU_CONFIG = """
@@ -63,7 +65,9 @@ def start_libvirt():
 def start_neutron():
     # Erlang's schedulers would otherwise spin while they wait, and take CPU time from the guest.
     broker = {
-        "HOME": "/run/state", "RABBITMQ_MNESIA_BASE": "/run/state/rabbitmq", "RABBITMQ_LOGS": "-",
+        "HOME": "/run/state",
+        "RABBITMQ_MNESIA_BASE": "/run/state/rabbitmq",
+        "RABBITMQ_LOGS": "-",
         "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": "+S 1 +sbwt none +sbwtdcpu none +sbwtdio none",
     }
     wait_for_port(5672, start("rabbitmq", ["/usr/lib/rabbitmq/bin/rabbitmq-server"], broker))

@@ -101,7 +101,9 @@ def create_catalog(admin):
         urls = {"internal": f"http://127.0.0.1:{settings.PORTS[service]}", "public": f"{settings.PROXY}/{kind}"}
         for interface, url in urls.items():
             endpoint = {"service_id": created["service"]["id"], "region_id": settings.REGION}
-            admin.call("keystone", "/v3/endpoints", {"endpoint": {**endpoint, "interface": interface, "url": url + path}})
+            admin.call(
+                "keystone", "/v3/endpoints", {"endpoint": {**endpoint, "interface": interface, "url": url + path}}
+            )
     admin.call("keystone", "/v3/roles", {"role": {"name": "load-balancer_member"}})
 
 

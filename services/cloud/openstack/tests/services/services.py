@@ -127,7 +127,9 @@ def cinder():
     # The fake driver would write a root disk's image to a real device, and cannot expand a volume.
     fake_driver.FakeLoggingVolumeDriver.clone_image = lambda *_args, **_options: (None, True)
     fake_driver.FakeLoggingVolumeDriver.extend_volume = lambda *_args: None
-    connect = connect_loop_device if settings.BOOTS_GUESTS else fake_driver.FakeLoggingVolumeDriver.initialize_connection
+    connect = (
+        connect_loop_device if settings.BOOTS_GUESTS else fake_driver.FakeLoggingVolumeDriver.initialize_connection
+    )
 
     def initialize_connection(driver, volume, connector):
         if volume.display_name == "unreachable":

@@ -13,7 +13,13 @@ REGION = "RegionOne"
 ZONES = ["zone-a"] if BOOTS_GUESTS else ["zone-a", "zone-b"]
 IMAGES = ["11111111-1111-4111-8111-111111111111", "22222222-2222-4222-8222-222222222222"]
 PORTS = {
-    "keystone": 5000, "placement": 8778, "glance": 9292, "neutron": 9696, "nova": 8774, "cinder": 8776, "octavia": 9876,
+    "keystone": 5000,
+    "placement": 8778,
+    "glance": 9292,
+    "neutron": 9696,
+    "nova": 8774,
+    "cinder": 8776,
+    "octavia": 9876,
 }
 KEYSTONE = "http://127.0.0.1:5000/v3"
 
@@ -32,8 +38,14 @@ CATALOG = [
 PAGE_SIZE = 3
 
 ADMIN = {
-    "auth_type": "password", "auth_url": KEYSTONE, "username": "admin", "password": PASSWORD, "project_name": "admin",
-    "user_domain_id": "default", "project_domain_id": "default", "region_name": REGION,
+    "auth_type": "password",
+    "auth_url": KEYSTONE,
+    "username": "admin",
+    "password": PASSWORD,
+    "project_name": "admin",
+    "user_domain_id": "default",
+    "project_domain_id": "default",
+    "region_name": REGION,
 }
 
 
@@ -44,12 +56,19 @@ def database(name):
 def common(name):
     return {
         "DEFAULT": {
-            "transport_url": "fake:/", "state_path": "/run/state", "use_stderr": True, "rpc_response_timeout": 600,
-            "report_interval": 600, "service_down_time": 86400,
+            "transport_url": "fake:/",
+            "state_path": "/run/state",
+            "use_stderr": True,
+            "rpc_response_timeout": 600,
+            "report_interval": 600,
+            "service_down_time": 86400,
         },
         "database": {"connection": database(name)},
         "keystone_authtoken": {
-            **ADMIN, "www_authenticate_uri": KEYSTONE, "service_token_roles": "admin", "token_cache_time": 3600,
+            **ADMIN,
+            "www_authenticate_uri": KEYSTONE,
+            "service_token_roles": "admin",
+            "token_cache_time": 3600,
         },
         "oslo_concurrency": {"lock_path": f"/run/locks/{name}"},
     }
@@ -70,21 +89,33 @@ FILES = {
     },
     "neutron/neutron.conf": {
         "DEFAULT": {
-            "core_plugin": "ml2", "service_plugins": "router", "pagination_max_limit": PAGE_SIZE,
-            "api_paste_config": "/usr/share/neutron-common/api-paste.ini", "dhcp_agent_notification": False,
-            "notify_nova_on_port_status_changes": False, "notify_nova_on_port_data_changes": False,
-            "router_auto_schedule": False, "network_auto_schedule": False,
+            "core_plugin": "ml2",
+            "service_plugins": "router",
+            "pagination_max_limit": PAGE_SIZE,
+            "api_paste_config": "/usr/share/neutron-common/api-paste.ini",
+            "dhcp_agent_notification": False,
+            "notify_nova_on_port_status_changes": False,
+            "notify_nova_on_port_data_changes": False,
+            "router_auto_schedule": False,
+            "network_auto_schedule": False,
         },
         "ml2": {
-            "type_drivers": "local", "tenant_network_types": "local", "mechanism_drivers": "logger",
+            "type_drivers": "local",
+            "tenant_network_types": "local",
+            "mechanism_drivers": "logger",
             "extension_drivers": "port_security",
         },
     },
     "nova/nova.conf": {
         "DEFAULT": {
-            "compute_driver": "fake.FakeDriver", "osapi_compute_listen": "127.0.0.1", "my_ip": "127.0.0.1",
-            "update_resources_interval": 3600, "heal_instance_info_cache_interval": 0, "sync_power_state_interval": -1,
-            "block_device_allocate_retries_interval": 1, "block_device_allocate_retries": 300,
+            "compute_driver": "fake.FakeDriver",
+            "osapi_compute_listen": "127.0.0.1",
+            "my_ip": "127.0.0.1",
+            "update_resources_interval": 3600,
+            "heal_instance_info_cache_interval": 0,
+            "sync_power_state_interval": -1,
+            "block_device_allocate_retries_interval": 1,
+            "block_device_allocate_retries": 300,
         },
         "api": {"max_limit": PAGE_SIZE},
         "api_database": {"connection": database("nova_api")},
@@ -96,25 +127,34 @@ FILES = {
     },
     "cinder/cinder.conf": {
         "DEFAULT": {
-            "api_paste_config": "/usr/share/cinder-common/api-paste.ini", "osapi_volume_listen": "127.0.0.1",
-            "enabled_backends": ",".join(ZONES), "default_availability_zone": ZONES[0], "my_ip": "127.0.0.1",
-            "osapi_max_limit": PAGE_SIZE, "glance_catalog_info": "image:glance:internalURL",
-            "scheduler_default_filters": "AvailabilityZoneFilter", "periodic_interval": 600,
-            "scheduler_driver_init_wait_time": 1, "verify_glance_signatures": "disabled",
+            "api_paste_config": "/usr/share/cinder-common/api-paste.ini",
+            "osapi_volume_listen": "127.0.0.1",
+            "enabled_backends": ",".join(ZONES),
+            "default_availability_zone": ZONES[0],
+            "my_ip": "127.0.0.1",
+            "osapi_max_limit": PAGE_SIZE,
+            "glance_catalog_info": "image:glance:internalURL",
+            "scheduler_default_filters": "AvailabilityZoneFilter",
+            "periodic_interval": 600,
+            "scheduler_driver_init_wait_time": 1,
+            "verify_glance_signatures": "disabled",
         },
         "coordination": {"backend_url": "file:///run/locks/cinder"},
         "nova": {**ADMIN, "interface": "internal"},
         **{
             zone: {
-                "volume_driver": "cinder.tests.fake_driver.FakeLoggingVolumeDriver", "target_helper": "fake",
-                "backend_availability_zone": zone, "backend_stats_polling_interval": 600,
+                "volume_driver": "cinder.tests.fake_driver.FakeLoggingVolumeDriver",
+                "target_helper": "fake",
+                "backend_availability_zone": zone,
+                "backend_stats_polling_interval": 600,
             }
             for zone in ZONES
         },
     },
     "octavia/octavia.conf": {
         "api_settings": {
-            "enabled_provider_drivers": "noop_driver:No-op", "default_provider_driver": "noop_driver",
+            "enabled_provider_drivers": "noop_driver:No-op",
+            "default_provider_driver": "noop_driver",
             "pagination_max_limit": PAGE_SIZE,
         },
         "controller_worker": {"network_driver": "allowed_address_pairs_driver"},
@@ -135,12 +175,23 @@ def privsep(service):
 GUEST_FILES = {
     "neutron/neutron.conf": {
         "DEFAULT": {
-            "transport_url": "rabbit://guest:guest@127.0.0.1", "host": "host-zone-a", "bind_host": "127.0.0.1",
-            "api_workers": 1, "rpc_workers": 1, "rpc_state_report_workers": 0, "agent_down_time": 86400,
-            "dhcp_agent_notification": True, "router_auto_schedule": True, "network_auto_schedule": True,
-            "notify_nova_on_port_status_changes": True, "notify_nova_on_port_data_changes": True,
-            "interface_driver": "linuxbridge", "nova_metadata_host": "127.0.0.1", "metadata_workers": 0,
-            "metadata_proxy_shared_secret": PASSWORD, "rpc_response_timeout": 60,
+            "transport_url": "rabbit://guest:guest@127.0.0.1",
+            "host": "host-zone-a",
+            "bind_host": "127.0.0.1",
+            "api_workers": 1,
+            "rpc_workers": 1,
+            "rpc_state_report_workers": 0,
+            "agent_down_time": 86400,
+            "dhcp_agent_notification": True,
+            "router_auto_schedule": True,
+            "network_auto_schedule": True,
+            "notify_nova_on_port_status_changes": True,
+            "notify_nova_on_port_data_changes": True,
+            "interface_driver": "linuxbridge",
+            "nova_metadata_host": "127.0.0.1",
+            "metadata_workers": 0,
+            "metadata_proxy_shared_secret": PASSWORD,
+            "rpc_response_timeout": 60,
         },
         "agent": {"root_helper": "env", "report_interval": 600},
         "privsep": privsep("neutron"),
@@ -153,13 +204,20 @@ GUEST_FILES = {
     },
     "nova/nova.conf": {
         "DEFAULT": {
-            "compute_driver": "libvirt.LibvirtDriver", "host": "host-zone-a", "instances_path": "/run/state",
-            "metadata_listen": "127.0.0.1", "initial_disk_allocation_ratio": 10,
+            "compute_driver": "libvirt.LibvirtDriver",
+            "host": "host-zone-a",
+            "instances_path": "/run/state",
+            "metadata_listen": "127.0.0.1",
+            "initial_disk_allocation_ratio": 10,
         },
         # Emulated vector and AES instructions are slower than plain ones, so the CPU has none.
         "libvirt": {
-            "virt_type": "qemu", "cpu_mode": "custom", "cpu_models": "qemu64", "cpu_model_extra_flags": "rdrand",
-            "disk_cachemodes": "file=unsafe,block=writeback", "wait_soft_reboot_seconds": 600,
+            "virt_type": "qemu",
+            "cpu_mode": "custom",
+            "cpu_models": "qemu64",
+            "cpu_model_extra_flags": "rdrand",
+            "disk_cachemodes": "file=unsafe,block=writeback",
+            "wait_soft_reboot_seconds": 600,
         },
         "workarounds": {"skip_cpu_compare_at_startup": True},
         "neutron": {"service_metadata_proxy": True, "metadata_proxy_shared_secret": PASSWORD},
