@@ -13,50 +13,50 @@ MAX_IDLE_SECONDS=2
 
 # Shows a command as if it were typed, and runs it. Typing whole words keeps the number of frames small.
 run() {
-  printf '\e[32m$\e[0m'
-  sleep 0.8
-  read -ra words <<<"$1"
-  for word in "${words[@]}"; do
-    printf ' %s' "$word"
-    sleep 0.12
-  done
-  printf '\n'
-  eval "$1"
+    printf '\e[32m$\e[0m'
+    sleep 0.8
+    read -ra words <<<"$1"
+    for word in "${words[@]}"; do
+        printf ' %s' "$word"
+        sleep 0.12
+    done
+    printf '\n'
+    eval "$1"
 }
 
 step() {
-  printf '\e[36m# %s\e[0m\n' "$1"
+    printf '\e[36m# %s\e[0m\n' "$1"
 }
 
 tour() {
-  step 'Create a cluster, a node and an application.'
-  run 'export KUBECONFIG=.roadstead/shop.kubeconfig'
-  run 'roadstead cluster create shop --nodes 1 --connect'
-  run 'kubectl create deployment web --image=roadstead.local/demo:1 --replicas=3'
+    step 'Create a cluster, a node and an application.'
+    run 'export KUBECONFIG=.roadstead/shop.kubeconfig'
+    run 'roadstead cluster create shop --nodes 1 --connect'
+    run 'kubectl create deployment web --image=roadstead.local/demo:1 --replicas=3'
 
-  step 'Break it.'
-  run 'kubectl delete deployment web'
+    step 'Break it.'
+    run 'kubectl delete deployment web'
 
-  step 'Undo the mistake.'
-  run 'roadstead history undelete deployment web --cluster shop -n default'
-  run 'kubectl wait deployment/web --for=condition=Available'
-  run 'kubectl get deployments'
+    step 'Undo the mistake.'
+    run 'roadstead history undelete deployment web --cluster shop -n default'
+    run 'kubectl wait deployment/web --for=condition=Available'
+    run 'kubectl get deployments'
 
-  step 'Fork the cluster.'
-  run 'roadstead cluster fork shop --name staging'
+    step 'Fork the cluster.'
+    run 'roadstead cluster fork shop --name staging'
 
-  # Hold the last frame before the animation repeats.
-  for _ in 1 2 3; do
-    sleep "$MAX_IDLE_SECONDS"
-    printf '\e[0m'
-  done
+    # Hold the last frame before the animation repeats.
+    for _ in 1 2 3; do
+        sleep "$MAX_IDLE_SECONDS"
+        printf '\e[0m'
+    done
 }
 
 # asciinema runs this script again, in the terminal that it records.
 if [ "${1:-}" = --play ]; then
-  tour
-  touch "$2"
-  exit
+    tour
+    touch "$2"
+    exit
 fi
 
 script=$(realpath "$0")
@@ -64,11 +64,11 @@ scratch=$(mktemp -d)
 trap 'rm -r "$scratch"' EXIT
 
 asciinema rec --quiet --cols 96 --rows 30 --idle-time-limit "$MAX_IDLE_SECONDS" \
-  --command "bash '$script' --play '$scratch/finished'" "$scratch/tour.cast"
+    --command "bash '$script' --play '$scratch/finished'" "$scratch/tour.cast"
 
 # asciinema does not pass on the exit code of its command.
 if [ ! -e "$scratch/finished" ]; then
-  echo 'a command of the tour failed, so tour.svg is unchanged' >&2
-  exit 1
+    echo 'a command of the tour failed, so tour.svg is unchanged' >&2
+    exit 1
 fi
 npx --yes svg-term-cli@2.1.1 --in "$scratch/tour.cast" --out "$(dirname "$script")/tour.svg" --window --no-cursor

@@ -10,9 +10,9 @@
 # reads only the last list of disabled features, so this extends Playwright's list.
 popups=WebUIOmniboxPopup,WebUIOmniboxAimPopup,WebUIOmniboxFullPopup,PreloadTopChromeWebUI
 for argument; do
-  shift
-  case "$argument" in --disable-features=*) argument="$argument,$popups" ;; esac
-  set -- "$@" "$argument"
+    shift
+    case "$argument" in --disable-features=*) argument="$argument,$popups" ;; esac
+    set -- "$@" "$argument"
 done
 
 chromium="${CHROMIUM:-/usr/bin/chromium}"

@@ -4,23 +4,23 @@ export PATH=/test:$PATH HOME=/root ROADSTEAD_DATA=/var/lib/roadstead-manager KUB
 trap '[ $? = 0 ] || diagnose' EXIT
 
 diagnose() {
-  journalctl --no-pager -b -n 120 -u 'roadstead-*' || true
-  tail -n 30 /var/lib/roadstead/*.log /root/up/logs/*.log || true
-  kubectl get pods,events --request-timeout=10s
+    journalctl --no-pager -b -n 120 -u 'roadstead-*' || true
+    tail -n 30 /var/lib/roadstead/*.log /root/up/logs/*.log || true
+    kubectl get pods,events --request-timeout=10s
 }
 step() { echo "STEP $(cut -d. -f1 /proc/uptime) s: $*"; }
 # Repeats a command until its output matches a pattern. The limit suits an emulated CPU.
 expect() {
-  pattern=$1 deadline=$(($(date +%s) + 300))
-  shift
-  until output=$("$@" 2>&1) && echo "$output" | grep -Eq -- "$pattern"; do
-    [ "$(date +%s)" -lt $deadline ] || { echo "FAILED: $* printed: $output" && exit 1; }
-    sleep 1
-  done
+    pattern=$1 deadline=$(($(date +%s) + 300))
+    shift
+    until output=$("$@" 2>&1) && echo "$output" | grep -Eq -- "$pattern"; do
+        [ "$(date +%s)" -lt $deadline ] || { echo "FAILED: $* printed: $output" && exit 1; }
+        sleep 1
+    done
 }
 # volume_pod NAME VOLUME_SOURCE [SUB_PATH]: a pod that has the volume at /data.
 volume_pod() {
-  kubectl create --validate=false -f - <<POD
+    kubectl create --validate=false -f - <<POD
 ---
 {apiVersion: v1, kind: Pod, metadata: {name: $1, labels: {test: volumes}}, spec: {terminationGracePeriodSeconds: 1,
   volumes: [{name: data, $2}], containers: [{name: main, image: "roadstead.local/demo:1", command: [sleep, "9999"],
@@ -29,8 +29,8 @@ POD
 }
 # claim NAME VOLUME_FIELDS: a PersistentVolume of this node and its claim.
 claim() {
-  common='accessModes: [ReadWriteOnce], storageClassName: manual'
-  kubectl create --validate=false -f - <<CLAIM
+    common='accessModes: [ReadWriteOnce], storageClassName: manual'
+    kubectl create --validate=false -f - <<CLAIM
 ---
 {apiVersion: v1, kind: PersistentVolume, metadata: {name: $1}, spec: {$common, capacity: {storage: 64Mi}, $2,
   nodeAffinity: {required: {nodeSelectorTerms: [{matchExpressions: [{key: kubernetes.io/hostname, operator: Exists}]}]}}}}
@@ -41,7 +41,7 @@ CLAIM
 }
 # pod NAME RESTART_POLICY RESOURCES COMMAND
 pod() {
-  kubectl create --validate=false -f - <<POD
+    kubectl create --validate=false -f - <<POD
 --- # Without this line, kubectl would read the document as JSON.
 {apiVersion: v1, kind: Pod, metadata: {name: $1}, spec: {restartPolicy: $2, terminationGracePeriodSeconds: 1,
   containers: [{name: main, image: "roadstead.local/demo:1", resources: $3, command: [sh, -c, "$4"]}]}}
@@ -57,288 +57,288 @@ daemons() { pids '/var/lib/roadstead/containerd[.]toml|node.dataplan[e]'; }
 
 # check_confined UNIT: all threads have the same filters as the main one, which reports that it is confined.
 check_confined() {
-  filters() { sed -n 's/^Seccomp_filters:[[:space:]]*//p' "$@" | sort -u; }
-  pid=$(systemctl show --value -p MainPID "$1")
-  [ "$(filters /proc/"$pid"/task/*/status)" = "$(filters "/proc/$pid/status")" ]
-  expect 'all cells and gateways' sh -c 'roadstead fleet status || true'
+    filters() { sed -n 's/^Seccomp_filters:[[:space:]]*//p' "$@" | sort -u; }
+    pid=$(systemctl show --value -p MainPID "$1")
+    [ "$(filters /proc/"$pid"/task/*/status)" = "$(filters "/proc/$pid/status")" ]
+    expect 'all cells and gateways' sh -c 'roadstead fleet status || true'
 }
 
 # Needs the Service `web`.
 agent_restarts() {
-  step 'a restart, a stop and a kill of the agent disturb neither the lookups nor the log of a pod'
-  lookup='nslookup -retry=1 -timeout=20 -type=a web.default.svc.cluster.local 2>&1 | grep -q ^Name:'
-  pod prober Never '{}' "seq 99999 | while read n; do $lookup && echo \$n || echo failed; sleep 0.2; done"
-  expect '^3$' kubectl logs prober
-  before=$(daemons)
-  [ "$(echo "$before" | wc -l)" = 2 ]
-  # The file is read directly, because `kubectl logs` needs the agent.
-  log=$(find /var/lib/roadstead/kubelet/logs -path '*prober*' -type f -name 0.log)
-  expect_more_lines() { expect " $(($(wc -l <"$log") + 5))\$| failed\$" cat "$log"; }
+    step 'a restart, a stop and a kill of the agent disturb neither the lookups nor the log of a pod'
+    lookup='nslookup -retry=1 -timeout=20 -type=a web.default.svc.cluster.local 2>&1 | grep -q ^Name:'
+    pod prober Never '{}' "seq 99999 | while read n; do $lookup && echo \$n || echo failed; sleep 0.2; done"
+    expect '^3$' kubectl logs prober
+    before=$(daemons)
+    [ "$(echo "$before" | wc -l)" = 2 ]
+    # The file is read directly, because `kubectl logs` needs the agent.
+    log=$(find /var/lib/roadstead/kubelet/logs -path '*prober*' -type f -name 0.log)
+    expect_more_lines() { expect " $(($(wc -l <"$log") + 5))\$| failed\$" cat "$log"; }
 
-  systemctl restart roadstead-node
-  expect '^3$' kubectl logs prober
-  expect_more_lines
+    systemctl restart roadstead-node
+    expect '^3$' kubectl logs prober
+    expect_more_lines
 
-  systemctl stop roadstead-node
-  expect_more_lines
-  systemctl start roadstead-node
-  expect '^3$' kubectl logs prober
+    systemctl stop roadstead-node
+    expect_more_lines
+    systemctl start roadstead-node
+    expect '^3$' kubectl logs prober
 
-  killed=$(agent_pid)
-  kill -KILL "$killed"
-  expect_more_lines
-  expect '^[1-9]' sh -c "systemctl show --value -p MainPID roadstead-node | grep -vx $killed"
-  expect '^3$' kubectl logs prober
-  expect_more_lines
+    killed=$(agent_pid)
+    kill -KILL "$killed"
+    expect_more_lines
+    expect '^[1-9]' sh -c "systemctl show --value -p MainPID roadstead-node | grep -vx $killed"
+    expect '^3$' kubectl logs prober
+    expect_more_lines
 
-  kubectl logs prober >/root/prober.log
-  seq "$(wc -l </root/prober.log)" | diff - /root/prober.log
-  [ "$(daemons)" = "$before" ]
-  expect '^Running$' status prober phase
-  kubectl delete pod prober --timeout=300s
+    kubectl logs prober >/root/prober.log
+    seq "$(wc -l </root/prober.log)" | diff - /root/prober.log
+    [ "$(daemons)" = "$before" ]
+    expect '^Running$' status prober phase
+    kubectl delete pod prober --timeout=300s
 }
 
 nfs_volumes() {
-  step 'NFS exports are mounted inline and through a claim with mount options'
-  mkdir -p /srv/export
-  echo '/srv/export 10.0.2.15(rw,no_root_squash,no_subtree_check)' >/etc/exports
-  systemctl restart nfs-server
-  export_source='server: 10.0.2.15, path: /srv/export'
-  claim share "nfs: {$export_source}, mountOptions: [nfsvers=3, nolock]"
-  volume_pod nfs-writer 'persistentVolumeClaim: {claimName: share}' dir
-  volume_pod nfs-reader "nfs: {$export_source, readOnly: true}"
-  expect '^kept$' kubectl exec nfs-writer -- sh -c 'echo kept | tee /data/file'
-  expect ' /data nfs .*vers=3' kubectl exec nfs-writer -- cat /proc/mounts
-  expect '^kept$' kubectl exec nfs-reader -- cat /data/dir/file
-  expect 'Read-only' kubectl exec nfs-reader -- sh -c 'touch /data/file || true'
+    step 'NFS exports are mounted inline and through a claim with mount options'
+    mkdir -p /srv/export
+    echo '/srv/export 10.0.2.15(rw,no_root_squash,no_subtree_check)' >/etc/exports
+    systemctl restart nfs-server
+    export_source='server: 10.0.2.15, path: /srv/export'
+    claim share "nfs: {$export_source}, mountOptions: [nfsvers=3, nolock]"
+    volume_pod nfs-writer 'persistentVolumeClaim: {claimName: share}' dir
+    volume_pod nfs-reader "nfs: {$export_source, readOnly: true}"
+    expect '^kept$' kubectl exec nfs-writer -- sh -c 'echo kept | tee /data/file'
+    expect ' /data nfs .*vers=3' kubectl exec nfs-writer -- cat /proc/mounts
+    expect '^kept$' kubectl exec nfs-reader -- cat /data/dir/file
+    expect 'Read-only' kubectl exec nfs-reader -- sh -c 'touch /data/file || true'
 
-  step 'a stopped NFS server blocks neither other pods, statistics, a restart of the agent nor deletion'
-  systemctl stop nfs-server
-  volume_pod nfs-waiting "nfs: {$export_source}"
-  expect 'nfs-waiting.*failed to mount NFS export' kubectl get events
-  expect workingSetBytes kubectl get --request-timeout=30s --raw /api/v1/nodes/guest/proxy/stats/summary
-  # Suspending the `timeout` process makes a mount hang. The kernel ends it with SIGHUP when the agent exits.
-  # A refused mount ends at once, so the loop must not pause.
-  timeout 300 sh -c 'until kill -STOP $(pidof -o $PPID timeout) 2>/dev/null; do :; done'
-  systemctl stop roadstead-node
-  expect '^success$' systemctl show --value -p Result roadstead-node
-  systemctl start roadstead-node
-  volume_pod bystander 'emptyDir: {}'
-  expect '^Running$' status bystander phase
-  kubectl delete pods -l test=volumes --timeout=300s
-  expect '^0$' sh -c 'grep -c kubernetes.io~nfs "/proc/$(systemctl show --value -p MainPID roadstead-node)/mounts" || true'
-  expect '^kept$' cat /srv/export/dir/file
-  systemctl start nfs-server
+    step 'a stopped NFS server blocks neither other pods, statistics, a restart of the agent nor deletion'
+    systemctl stop nfs-server
+    volume_pod nfs-waiting "nfs: {$export_source}"
+    expect 'nfs-waiting.*failed to mount NFS export' kubectl get events
+    expect workingSetBytes kubectl get --request-timeout=30s --raw /api/v1/nodes/guest/proxy/stats/summary
+    # Suspending the `timeout` process makes a mount hang. The kernel ends it with SIGHUP when the agent exits.
+    # A refused mount ends at once, so the loop must not pause.
+    timeout 300 sh -c 'until kill -STOP $(pidof -o $PPID timeout) 2>/dev/null; do :; done'
+    systemctl stop roadstead-node
+    expect '^success$' systemctl show --value -p Result roadstead-node
+    systemctl start roadstead-node
+    volume_pod bystander 'emptyDir: {}'
+    expect '^Running$' status bystander phase
+    kubectl delete pods -l test=volumes --timeout=300s
+    expect '^0$' sh -c 'grep -c kubernetes.io~nfs "/proc/$(systemctl show --value -p MainPID roadstead-node)/mounts" || true'
+    expect '^kept$' cat /srv/export/dir/file
+    systemctl start nfs-server
 }
 
 local_devices() {
-  step 'a blank local device is formatted once and expanded, and one with data is left alone'
-  truncate -s 64M /root/blank.img
-  head -c 16M /dev/urandom >/root/used.img
-  checksum=$(md5sum </root/used.img) blank=$(losetup --find --show /root/blank.img)
-  claim blank "local: {path: $blank}"
-  claim used "local: {path: $(losetup --find --show /root/used.img)}"
-  volume_pod used 'persistentVolumeClaim: {claimName: used}'
-  volume_pod first 'persistentVolumeClaim: {claimName: blank}'
-  expect '^kept$' kubectl exec first -- sh -c 'echo kept | tee /data/file'
-  kubectl delete pod first --timeout=300s
-  volume_pod second 'persistentVolumeClaim: {claimName: blank}'
-  expect '^kept$' kubectl exec second -- cat /data/file
-  truncate -s 256M /root/blank.img
-  losetup --set-capacity "$blank"
-  kubectl patch pv blank --type merge -p '{"spec": {"capacity": {"storage": "256Mi"}}}'
-  kubectl patch pvc blank --subresource status --type merge \
-    -p '{"status": {"allocatedResourceStatuses": {"storage": "NodeResizePending"}}}'
-  expect '^256Mi$' kubectl get pvc blank -o 'jsonpath={.status.capacity.storage}'
-  expect '^/dev/loop[0-9]+ +2[0-9]{5} ' kubectl exec second -- df -k /data
-  expect 'the device contains data' kubectl get events
-  kubectl delete pods -l test=volumes --timeout=300s
-  [ "$(md5sum </root/used.img)" = "$checksum" ]
+    step 'a blank local device is formatted once and expanded, and one with data is left alone'
+    truncate -s 64M /root/blank.img
+    head -c 16M /dev/urandom >/root/used.img
+    checksum=$(md5sum </root/used.img) blank=$(losetup --find --show /root/blank.img)
+    claim blank "local: {path: $blank}"
+    claim used "local: {path: $(losetup --find --show /root/used.img)}"
+    volume_pod used 'persistentVolumeClaim: {claimName: used}'
+    volume_pod first 'persistentVolumeClaim: {claimName: blank}'
+    expect '^kept$' kubectl exec first -- sh -c 'echo kept | tee /data/file'
+    kubectl delete pod first --timeout=300s
+    volume_pod second 'persistentVolumeClaim: {claimName: blank}'
+    expect '^kept$' kubectl exec second -- cat /data/file
+    truncate -s 256M /root/blank.img
+    losetup --set-capacity "$blank"
+    kubectl patch pv blank --type merge -p '{"spec": {"capacity": {"storage": "256Mi"}}}'
+    kubectl patch pvc blank --subresource status --type merge \
+        -p '{"status": {"allocatedResourceStatuses": {"storage": "NodeResizePending"}}}'
+    expect '^256Mi$' kubectl get pvc blank -o 'jsonpath={.status.capacity.storage}'
+    expect '^/dev/loop[0-9]+ +2[0-9]{5} ' kubectl exec second -- df -k /data
+    expect 'the device contains data' kubectl get events
+    kubectl delete pods -l test=volumes --timeout=300s
+    [ "$(md5sum </root/used.img)" = "$checksum" ]
 }
 
 # Needs a demo cluster with two nodes, and the pod `web`.
 wireguard() {
-  step 'pod traffic between nodes is encrypted with WireGuard, and unencrypted again'
-  other=node-1
-  [ "$(kubectl get pod web -o 'jsonpath={.spec.nodeName}')" != $other ] || other=node-2
-  kubectl run peer --image roadstead.local/demo:1 --overrides "{\"spec\": {\"nodeName\": \"$other\"}}"
-  expect '^10\.' status peer podIP
-  url=http://$(status peer podIP):8080
-  conditions='jsonpath={.items[*].status.conditions[?(@.type=="PodNetworkEncrypted")].reason}'
-  /root/roadstead cluster settings update --cluster demo --org demo --data /root/up --set node_encryption=wireguard --yes
-  expect '^WireGuard WireGuard$' kubectl get nodes -o "$conditions"
-  expect peer kubectl exec web -- timeout 5 wget -qO- "$url"
-  for number in 1 2; do
-    netns=$(ip netns list | grep -o "^rs[0-9a-f]*n$number\b")
-    expect 'dev roadstead-wg' ip -n "$netns" route
-    expect '^[1-9]' ip netns exec "$netns" cat /sys/class/net/roadstead-wg/statistics/rx_packets
-  done
+    step 'pod traffic between nodes is encrypted with WireGuard, and unencrypted again'
+    other=node-1
+    [ "$(kubectl get pod web -o 'jsonpath={.spec.nodeName}')" != $other ] || other=node-2
+    kubectl run peer --image roadstead.local/demo:1 --overrides "{\"spec\": {\"nodeName\": \"$other\"}}"
+    expect '^10\.' status peer podIP
+    url=http://$(status peer podIP):8080
+    conditions='jsonpath={.items[*].status.conditions[?(@.type=="PodNetworkEncrypted")].reason}'
+    /root/roadstead cluster settings update --cluster demo --org demo --data /root/up --set node_encryption=wireguard --yes
+    expect '^WireGuard WireGuard$' kubectl get nodes -o "$conditions"
+    expect peer kubectl exec web -- timeout 5 wget -qO- "$url"
+    for number in 1 2; do
+        netns=$(ip netns list | grep -o "^rs[0-9a-f]*n$number\b")
+        expect 'dev roadstead-wg' ip -n "$netns" route
+        expect '^[1-9]' ip netns exec "$netns" cat /sys/class/net/roadstead-wg/statistics/rx_packets
+    done
 
-  step "a restarted agent keeps WireGuard's peers"
-  killed=$(cat /root/up/nodes/node-1/agent.pid)
-  kill -KILL "$killed"
-  expect '^[1-9]' grep -vx "$killed" /root/up/nodes/node-1/agent.pid
-  expect peer kubectl exec peer -- hostname
-  expect peer kubectl exec web -- timeout 5 wget -qO- "$url"
-  expect '^0$' sh -c 'grep -c "failed to .* WireGuard" /root/up/logs/node-1.log || true'
-  /root/roadstead cluster settings update --cluster demo --org demo --data /root/up --set node_encryption=none --yes
-  expect '^Disabled Disabled$' kubectl get nodes -o "$conditions"
-  expect peer kubectl exec web -- timeout 5 wget -qO- "$url"
+    step "a restarted agent keeps WireGuard's peers"
+    killed=$(cat /root/up/nodes/node-1/agent.pid)
+    kill -KILL "$killed"
+    expect '^[1-9]' grep -vx "$killed" /root/up/nodes/node-1/agent.pid
+    expect peer kubectl exec peer -- hostname
+    expect peer kubectl exec web -- timeout 5 wget -qO- "$url"
+    expect '^0$' sh -c 'grep -c "failed to .* WireGuard" /root/up/logs/node-1.log || true'
+    /root/roadstead cluster settings update --cluster demo --org demo --data /root/up --set node_encryption=none --yes
+    expect '^Disabled Disabled$' kubectl get nodes -o "$conditions"
+    expect peer kubectl exec web -- timeout 5 wget -qO- "$url"
 }
 
 first_boot() {
-  step 'the machine is a bare Debian with cgroup v2'
-  [ "$(stat -fc %T /sys/fs/cgroup)" = cgroup2fs ]
-  [ ! -e /usr/bin/containerd ]
-  [ ! -e /usr/bin/curl ]
+    step 'the machine is a bare Debian with cgroup v2'
+    [ "$(stat -fc %T /sys/fs/cgroup)" = cgroup2fs ]
+    [ ! -e /usr/bin/containerd ]
+    [ ! -e /usr/bin/curl ]
 
-  step 'install the package, and start a manager, a cell and a gateway as services'
-  apt-get update -qq
-  apt-get install -qq /test/roadstead.deb >/dev/null
-  printf 'api: {url: "https://10.0.2.15:8443"}\nclusters: {gatewayAddresses: ["10.0.2.15:443"]}\n' \
-    >/etc/roadstead/manager.yaml
-  roadstead fleet init --install
-  for role in cell gateway; do
-    sh -c "$(roadstead fleet token create --role $role --zone a)"
-  done
-  for role in manager cell gateway; do
-    [ "$(stat -c %U "/proc/$(systemctl show --value -p MainPID roadstead-$role)")" = roadstead-$role ]
-    runuser -u roadstead-$role -- cat /etc/roadstead/$role.yaml >/dev/null
-  done
-  manager=$(systemctl show --value -p MainPID roadstead-manager)
-  for path in /var/lib/roadstead-manager/fleet.key "/proc/$manager/root/var/lib/roadstead-manager/fleet.key"; do
-    expect 'Permission denied' sh -c "runuser -u roadstead-gateway -- wc -c $path || true"
-  done
-  roadstead fleet org create acme
-  expect shop roadstead cluster create shop --org acme
-  roadstead cluster kubeconfig --certificate shop --org acme >"$KUBECONFIG"
+    step 'install the package, and start a manager, a cell and a gateway as services'
+    apt-get update -qq
+    apt-get install -qq /test/roadstead.deb >/dev/null
+    printf 'api: {url: "https://10.0.2.15:8443"}\nclusters: {gatewayAddresses: ["10.0.2.15:443"]}\n' \
+        >/etc/roadstead/manager.yaml
+    roadstead fleet init --install
+    for role in cell gateway; do
+        sh -c "$(roadstead fleet token create --role $role --zone a)"
+    done
+    for role in manager cell gateway; do
+        [ "$(stat -c %U "/proc/$(systemctl show --value -p MainPID roadstead-$role)")" = roadstead-$role ]
+        runuser -u roadstead-$role -- cat /etc/roadstead/$role.yaml >/dev/null
+    done
+    manager=$(systemctl show --value -p MainPID roadstead-manager)
+    for path in /var/lib/roadstead-manager/fleet.key "/proc/$manager/root/var/lib/roadstead-manager/fleet.key"; do
+        expect 'Permission denied' sh -c "runuser -u roadstead-gateway -- wc -c $path || true"
+    done
+    roadstead fleet org create acme
+    expect shop roadstead cluster create shop --org acme
+    roadstead cluster kubeconfig --certificate shop --org acme >"$KUBECONFIG"
 
-  step 'the cell and the gateway confine themselves under their units'
-  check_confined roadstead-cell
-  check_confined roadstead-gateway
+    step 'the cell and the gateway confine themselves under their units'
+    check_confined roadstead-cell
+    check_confined roadstead-gateway
 
-  step 'join with the one-line command'
-  install -D -t /var/lib/roadstead/images /test/demo-1.tar
-  sh -c "$(roadstead cluster join-command shop --org acme)"
-  expect ' Ready ' kubectl get nodes
+    step 'join with the one-line command'
+    install -D -t /var/lib/roadstead/images /test/demo-1.tar
+    sh -c "$(roadstead cluster join-command shop --org acme)"
+    expect ' Ready ' kubectl get nodes
 
-  step 'limits reach the cgroup, and usage is measured'
-  pod web Always '{limits: {cpu: 250m, memory: 64Mi}}' 'echo hello > /tmp/index.html; exec httpd -f -p 8080 -h /tmp'
-  expect '^67108864$' kubectl exec web -- cat /sys/fs/cgroup/memory.max
-  expect '^25000 100000$' kubectl exec web -- cat /sys/fs/cgroup/cpu.max
-  expect '"workingSetBytes": ?[1-9]' kubectl get --raw /api/v1/nodes/guest/proxy/stats/summary
-  expect 'web +[0-9]+m +[0-9]+Mi' kubectl top pod web
+    step 'limits reach the cgroup, and usage is measured'
+    pod web Always '{limits: {cpu: 250m, memory: 64Mi}}' 'echo hello > /tmp/index.html; exec httpd -f -p 8080 -h /tmp'
+    expect '^67108864$' kubectl exec web -- cat /sys/fs/cgroup/memory.max
+    expect '^25000 100000$' kubectl exec web -- cat /sys/fs/cgroup/cpu.max
+    expect '"workingSetBytes": ?[1-9]' kubectl get --raw /api/v1/nodes/guest/proxy/stats/summary
+    expect 'web +[0-9]+m +[0-9]+Mi' kubectl top pod web
 
-  step 'a Service is reached by its DNS name'
-  kubectl label pod web app=web
-  kubectl expose pod web --port 80 --target-port 8080
-  expect hello kubectl exec web -- timeout 5 wget -qO- http://web.default
+    step 'a Service is reached by its DNS name'
+    kubectl label pod web app=web
+    kubectl expose pod web --port 80 --target-port 8080
+    expect hello kubectl exec web -- timeout 5 wget -qO- http://web.default
 
-  agent_restarts
-  nfs_volumes
-  local_devices
+    agent_restarts
+    nfs_volumes
+    local_devices
 
-  step 'the cluster moves to a dedicated cell, which has its own user, limits and seccomp filter'
-  sh -c "$(roadstead fleet token create --role cell --zone a --dedicated)"
-  expect 'Dedicated cells: +1 of 1 free' roadstead fleet status
-  roadstead cluster update shop --org acme --isolation dedicated
-  expect 'effective_isolation: dedicated' roadstead cluster get shop --org acme -o yaml
-  expect hello kubectl exec web -- timeout 5 wget -qO- http://web.default
-  cell=$(dedicated MainPID) cgroup=/sys/fs/cgroup$(dedicated ControlGroup)
-  expect '^roadstead-dedicated-1$' stat -c %U "/proc/$cell"
-  expect "^$cell\$" cat "$cgroup/cgroup.procs"
-  expect '^2147483648$' cat "$cgroup/memory.max"
-  expect '^200000 100000$' cat "$cgroup/cpu.max"
-  expect '^1024$' cat "$cgroup/pids.max"
-  expect '^20$' cat "$cgroup/cpu.weight"
-  expect '^100$' cat "$cgroup/../roadstead-cell.service/cpu.weight"
-  expect '^Seccomp:[[:space:]]+2$' cat "/proc/$cell/status"
-  expect '^NoNewPrivs:[[:space:]]+1$' cat "/proc/$cell/status"
-  expect 'Permission denied' sh -c 'runuser -u roadstead-dedicated-1 -- ls /var/lib/roadstead-cell || true'
-  expect 'Permission denied' sh -c 'runuser -u roadstead-cell -- ls /var/lib/roadstead-dedicated-1 || true'
-  check_confined roadstead-dedicated@1
-  expect '^0$' dedicated NRestarts
+    step 'the cluster moves to a dedicated cell, which has its own user, limits and seccomp filter'
+    sh -c "$(roadstead fleet token create --role cell --zone a --dedicated)"
+    expect 'Dedicated cells: +1 of 1 free' roadstead fleet status
+    roadstead cluster update shop --org acme --isolation dedicated
+    expect 'effective_isolation: dedicated' roadstead cluster get shop --org acme -o yaml
+    expect hello kubectl exec web -- timeout 5 wget -qO- http://web.default
+    cell=$(dedicated MainPID) cgroup=/sys/fs/cgroup$(dedicated ControlGroup)
+    expect '^roadstead-dedicated-1$' stat -c %U "/proc/$cell"
+    expect "^$cell\$" cat "$cgroup/cgroup.procs"
+    expect '^2147483648$' cat "$cgroup/memory.max"
+    expect '^200000 100000$' cat "$cgroup/cpu.max"
+    expect '^1024$' cat "$cgroup/pids.max"
+    expect '^20$' cat "$cgroup/cpu.weight"
+    expect '^100$' cat "$cgroup/../roadstead-cell.service/cpu.weight"
+    expect '^Seccomp:[[:space:]]+2$' cat "/proc/$cell/status"
+    expect '^NoNewPrivs:[[:space:]]+1$' cat "/proc/$cell/status"
+    expect 'Permission denied' sh -c 'runuser -u roadstead-dedicated-1 -- ls /var/lib/roadstead-cell || true'
+    expect 'Permission denied' sh -c 'runuser -u roadstead-cell -- ls /var/lib/roadstead-dedicated-1 || true'
+    check_confined roadstead-dedicated@1
+    expect '^0$' dedicated NRestarts
 
-  step 'a container over its memory limit is killed, and a pod over its disk limit is evicted'
-  pod greedy Never '{limits: {memory: 32Mi}}' 'exec tail /dev/zero'
-  pod writer Never '{limits: {ephemeral-storage: 5Mi}}' 'head -c 20000000 /dev/zero > /tmp/file; exec sleep 9999'
-  expect OOMKilled status greedy 'containerStatuses[0].state.terminated.reason'
-  expect Evicted status writer reason
+    step 'a container over its memory limit is killed, and a pod over its disk limit is evicted'
+    pod greedy Never '{limits: {memory: 32Mi}}' 'exec tail /dev/zero'
+    pod writer Never '{limits: {ephemeral-storage: 5Mi}}' 'head -c 20000000 /dev/zero > /tmp/file; exec sleep 9999'
+    expect OOMKilled status greedy 'containerStatuses[0].state.terminated.reason'
+    expect Evicted status writer reason
 
-  step 'pods keep running while the agent restarts with a threshold for memory pressure'
-  available=$(kubectl get --raw /api/v1/nodes/guest/proxy/stats/summary | tr -d ' \n' |
-    sed 's/"memory":{/\n/' | sed -n 2p | grep -o '"availableBytes":[0-9]*' | head -n 1 | cut -d: -f2)
-  cp /var/lib/roadstead/node.yaml /root/node.yaml
-  echo "machine: {evictionHard: {memory.available: '$((available - 400000000))'}}" >>/var/lib/roadstead/node.yaml
-  systemctl restart roadstead-node
-  expect hello kubectl exec web -- timeout 5 wget -qO- http://web.default
-  expect '^0$' status web 'containerStatuses[0].restartCount'
+    step 'pods keep running while the agent restarts with a threshold for memory pressure'
+    available=$(kubectl get --raw /api/v1/nodes/guest/proxy/stats/summary | tr -d ' \n' |
+        sed 's/"memory":{/\n/' | sed -n 2p | grep -o '"availableBytes":[0-9]*' | head -n 1 | cut -d: -f2)
+    cp /var/lib/roadstead/node.yaml /root/node.yaml
+    echo "machine: {evictionHard: {memory.available: '$((available - 400000000))'}}" >>/var/lib/roadstead/node.yaml
+    systemctl restart roadstead-node
+    expect hello kubectl exec web -- timeout 5 wget -qO- http://web.default
+    expect '^0$' status web 'containerStatuses[0].restartCount'
 
-  step 'memory pressure evicts the pod that uses most'
-  pod hog Never '{}' 'dd if=/dev/zero bs=700M count=1 | sleep 9999'
-  expect Evicted status hog reason
-  cp /root/node.yaml /var/lib/roadstead/node.yaml
+    step 'memory pressure evicts the pod that uses most'
+    pod hog Never '{}' 'dd if=/dev/zero bs=700M count=1 | sleep 9999'
+    expect Evicted status hog reason
+    cp /root/node.yaml /var/lib/roadstead/node.yaml
 
-  step 'in 1.37, memory is reserved and throttled as the node is configured'
-  roadstead cluster upgrade shop --org acme --to 1.37 --yes
-  expect '^max$' kubectl exec web -- cat /sys/fs/cgroup/memory.high
-  echo 'pods: {memoryThrottlingFactor: 0.5, memoryReservationPolicy: TieredReservation}' >>/var/lib/roadstead/node.yaml
-  systemctl restart roadstead-node
-  pod tiered Never '{requests: {memory: 32Mi}, limits: {memory: 96Mi}}' 'exec sleep 9999'
-  expect '^33554432$' kubectl exec tiered -- cat /sys/fs/cgroup/memory.low
-  expect '^67108864$' kubectl exec tiered -- cat /sys/fs/cgroup/memory.high
-  kubectl delete pod tiered
-  cp /root/node.yaml /var/lib/roadstead/node.yaml
+    step 'in 1.37, memory is reserved and throttled as the node is configured'
+    roadstead cluster upgrade shop --org acme --to 1.37 --yes
+    expect '^max$' kubectl exec web -- cat /sys/fs/cgroup/memory.high
+    echo 'pods: {memoryThrottlingFactor: 0.5, memoryReservationPolicy: TieredReservation}' >>/var/lib/roadstead/node.yaml
+    systemctl restart roadstead-node
+    pod tiered Never '{requests: {memory: 32Mi}, limits: {memory: 96Mi}}' 'exec sleep 9999'
+    expect '^33554432$' kubectl exec tiered -- cat /sys/fs/cgroup/memory.low
+    expect '^67108864$' kubectl exec tiered -- cat /sys/fs/cgroup/memory.high
+    kubectl delete pod tiered
+    cp /root/node.yaml /var/lib/roadstead/node.yaml
 
-  step reboot
-  touch /root/rebooted
-  systemctl reboot
+    step reboot
+    touch /root/rebooted
+    systemctl reboot
 }
 
 second_boot() {
-  step 'all services and the pod return after the reboot'
-  for role in manager cell dedicated@1 gateway node; do
-    expect '^active$' systemctl is-active roadstead-$role
-  done
-  expect hello kubectl exec web -- timeout 5 wget -qO- http://web.default
-  expect '1 of 1 managers, 2 of 2 cells, 1 of 1 gateways' roadstead fleet status
+    step 'all services and the pod return after the reboot'
+    for role in manager cell dedicated@1 gateway node; do
+        expect '^active$' systemctl is-active roadstead-$role
+    done
+    expect hello kubectl exec web -- timeout 5 wget -qO- http://web.default
+    expect '1 of 1 managers, 2 of 2 cells, 1 of 1 gateways' roadstead fleet status
 
-  step 'the dedicated cell restarts when its cluster has left'
-  roadstead cluster update shop --org acme --isolation shared
-  expect '^1$' dedicated NRestarts
-  expect 'Dedicated cells: +1 of 1 free' roadstead fleet status
-  expect hello kubectl exec web -- timeout 5 wget -qO- http://web.default
+    step 'the dedicated cell restarts when its cluster has left'
+    roadstead cluster update shop --org acme --isolation shared
+    expect '^1$' dedicated NRestarts
+    expect 'Dedicated cells: +1 of 1 free' roadstead fleet status
+    expect hello kubectl exec web -- timeout 5 wget -qO- http://web.default
 
-  step 'the node leaves, which ends all its processes and removes its rules and mounts'
-  others='node.ru[n]|containerd-shi[m]|^/paus[e]|^http[d]'
-  [ "$(daemons | wc -l)" = 2 ]
-  [ "$(pids "$others" | wc -l)" -ge 4 ]
-  roadstead node leave --no-drain
-  [ ! -e /etc/systemd/system/roadstead-node.service ]
-  expect '^inactive$' systemctl show --value -p ActiveState roadstead-node
-  expect '^$' daemons
-  expect '^$' pids "$others"
-  expect '^$' sh -c 'nft list tables | grep roadstead; grep " /var/lib/roadstead/" /proc/mounts; true'
+    step 'the node leaves, which ends all its processes and removes its rules and mounts'
+    others='node.ru[n]|containerd-shi[m]|^/paus[e]|^http[d]'
+    [ "$(daemons | wc -l)" = 2 ]
+    [ "$(pids "$others" | wc -l)" -ge 4 ]
+    roadstead node leave --no-drain
+    [ ! -e /etc/systemd/system/roadstead-node.service ]
+    expect '^inactive$' systemctl show --value -p ActiveState roadstead-node
+    expect '^$' daemons
+    expect '^$' pids "$others"
+    expect '^$' sh -c 'nft list tables | grep roadstead; grep " /var/lib/roadstead/" /proc/mounts; true'
 
-  step 'the package is removed'
-  cp /usr/bin/roadstead /root/roadstead
-  apt-get remove -qq roadstead >/dev/null
-  expect '^inactive$' systemctl show --value -p ActiveState roadstead-cell
-  expect '^inactive$' dedicated ActiveState
+    step 'the package is removed'
+    cp /usr/bin/roadstead /root/roadstead
+    apt-get remove -qq roadstead >/dev/null
+    expect '^inactive$' systemctl show --value -p ActiveState roadstead-cell
+    expect '^inactive$' dedicated ActiveState
 
-  step 'roadstead up runs a deployment'
-  apt-get install -qq busybox-static >/dev/null
-  systemd-run --quiet --unit roadstead-up /root/roadstead up --data /root/up --nodes 2
-  KUBECONFIG=/root/up/demo.kubeconfig
-  expect ' Ready ' kubectl get nodes
-  pod web Always '{limits: {memory: 64Mi}}' 'exec sleep 9999'
-  expect '^67108864$' kubectl exec web -- cat /sys/fs/cgroup/memory.max
-  expect '^2$' sh -c 'kubectl get nodes | grep -c " Ready "'
-  wireguard
-  systemctl stop roadstead-up
+    step 'roadstead up runs a deployment'
+    apt-get install -qq busybox-static >/dev/null
+    systemd-run --quiet --unit roadstead-up /root/roadstead up --data /root/up --nodes 2
+    KUBECONFIG=/root/up/demo.kubeconfig
+    expect ' Ready ' kubectl get nodes
+    pod web Always '{limits: {memory: 64Mi}}' 'exec sleep 9999'
+    expect '^67108864$' kubectl exec web -- cat /sys/fs/cgroup/memory.max
+    expect '^2$' sh -c 'kubectl get nodes | grep -c " Ready "'
+    wireguard
+    systemctl stop roadstead-up
 
-  echo 'ALL STEPS PASSED'
-  systemctl poweroff
+    echo 'ALL STEPS PASSED'
+    systemctl poweroff
 }
 
 if [ -e /root/rebooted ]; then second_boot; else first_boot; fi

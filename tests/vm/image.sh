@@ -4,10 +4,10 @@ set -eu
 root=$1
 rm -rf "$root.new"
 debootstrap --variant=minbase --include=systemd-sysv,udev,kmod,e2fsprogs,nfs-kernel-server,linux-image-"$(dpkg --print-architecture)" \
-  bookworm "$root.new" >/dev/null
+    bookworm "$root.new" >/dev/null
 # The addresses are those of QEMU's user network.
 printf '[Match]\nType=ether\nKind=!*\n[Network]\nAddress=10.0.2.15/24\nGateway=10.0.2.2\n' \
-  >"$root.new/etc/systemd/network/guest.network"
+    >"$root.new/etc/systemd/network/guest.network"
 echo 'nameserver 10.0.2.3' >"$root.new/etc/resolv.conf"
 echo guest >"$root.new/etc/hostname"
 # QEMU loads the initramfs from the host. Installing busybox would rebuild it, which takes an emulated CPU very long.

@@ -1,4 +1,3 @@
-
 # Prepares a machine for `kubeadm join`: makes the cluster's name resolvable, and installs the companion as a service.
 # The controller sets hosts_entry, binary_url and binary_sha256 above.
 set -eu
