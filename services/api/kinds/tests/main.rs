@@ -48,17 +48,8 @@ const ACCESSOR_METHODS: &[&str] = &[
 ];
 
 /// Functions whose first string argument is a path.
-const ACCESSOR_FUNCTIONS: &[&str] = &[
-    "array_field",
-    "array_or_empty",
-    "at",
-    "default_string",
-    "list",
-    "list_at",
-    "str_at",
-    "top",
-    "value_at",
-];
+const ACCESSOR_FUNCTIONS: &[&str] =
+    &["array_field", "at", "default_string", "list", "list_at", "str_at", "top", "value_at"];
 
 /// Code that uses accessors on documents that are not Kubernetes objects. Only the second kind of literal is
 /// checked there.

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use uuid::Uuid;
 
+use crate::json::string_map;
 use crate::object::{BODY_START, ObjectStamp, OwnerReference};
 
 /// One Kubernetes object as a mutable JSON tree, similar to upstream's `Unstructured`.
@@ -168,7 +169,7 @@ impl Document {
         self.get("metadata.annotations")?.as_object()?.get(key)?.as_str()
     }
     pub fn labels(&self) -> BTreeMap<String, String> {
-        string_map(self.get("metadata.labels"))
+        self.get("metadata.labels").map(string_map).unwrap_or_default()
     }
     pub fn owners(&self) -> Vec<OwnerReference> {
         let owners = self.get("metadata.ownerReferences").cloned().unwrap_or_default();
@@ -239,7 +240,7 @@ impl Document {
 }
 
 /// Splits a path at its dots. For texts this short, a plain loop is faster than `str::split`.
-fn split_path(path: &str) -> impl Iterator<Item = &str> {
+pub(crate) fn split_path(path: &str) -> impl Iterator<Item = &str> {
     let mut rest = Some(path);
     std::iter::from_fn(move || {
         let text = rest?;
@@ -257,11 +258,6 @@ fn write_member(out: &mut Vec<u8>, first: &mut bool, key: &str, value: &Value) {
     serde_json::to_writer(&mut *out, key).expect("serializing a string cannot fail");
     out.push(b':');
     serde_json::to_writer(out, value).expect("serializing a JSON value cannot fail");
-}
-
-fn string_map(value: Option<&Value>) -> BTreeMap<String, String> {
-    let members = value.and_then(Value::as_object).into_iter().flatten();
-    members.filter_map(|(key, value)| Some((key.clone(), value.as_str()?.to_owned()))).collect()
 }
 
 #[cfg(test)]

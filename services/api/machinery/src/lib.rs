@@ -14,6 +14,7 @@ mod document;
 mod error_list;
 mod field;
 pub mod go;
+pub mod json;
 mod json_cursor;
 pub mod label_bloom;
 mod labels;

@@ -4,6 +4,7 @@
 //! needed. It encodes one part at a time from its JSON. Parts can be appended in any order, because protobuf
 //! merges repeated occurrences of a message.
 
+use api_machinery::json::items;
 use serde_json::{Map, Value};
 
 use crate::document::V2Part;
@@ -30,7 +31,7 @@ fn write_head(out: &mut Vec<u8>, value: &Value) {
         write_string(out, 1, &value["info"]["title"]);
         write_string(out, 2, &value["info"]["version"]);
     });
-    for requirement in list(&value["security"]) {
+    for requirement in items(&value["security"]) {
         for (name, scopes) in members(requirement) {
             write_message(out, 12, |out| write_named(out, 1, name, |out| write_strings(out, 1, scopes)));
         }
@@ -56,7 +57,7 @@ fn write_path_item(out: &mut Vec<u8>, value: &Value) {
             write_message(out, number, |out| write_operation(out, &value[method]));
         }
     }
-    for item in list(&value["parameters"]) {
+    for item in items(&value["parameters"]) {
         write_message(out, 9, |out| write_parameter_or_reference(out, item));
     }
 }
@@ -67,7 +68,7 @@ fn write_operation(out: &mut Vec<u8>, value: &Value) {
     write_string(out, 5, &value["operationId"]);
     write_strings(out, 6, &value["produces"]);
     write_strings(out, 7, &value["consumes"]);
-    for item in list(&value["parameters"]) {
+    for item in items(&value["parameters"]) {
         write_message(out, 8, |out| write_parameter_or_reference(out, item));
     }
     write_message(out, 9, |out| {
@@ -156,7 +157,7 @@ fn write_schema(out: &mut Vec<u8>, value: &Value) {
     }
 
     write_strings(out, 19, &value["required"]);
-    for item in list(&value["enum"]) {
+    for item in items(&value["enum"]) {
         write_message(out, 20, |out| write_any(out, item));
     }
 
@@ -189,7 +190,7 @@ fn write_schema(out: &mut Vec<u8>, value: &Value) {
         _ => {}
     }
 
-    for item in list(&value["allOf"]) {
+    for item in items(&value["allOf"]) {
         write_message(out, 24, |out| write_schema(out, item));
     }
     if value["properties"].is_object() {
@@ -214,10 +215,6 @@ fn write_any(out: &mut Vec<u8>, value: &Value) {
 }
 
 // Wire format helpers.
-
-fn list(value: &Value) -> &[Value] {
-    value.as_array().map_or(&[], Vec::as_slice)
-}
 
 fn members(value: &Value) -> impl Iterator<Item = (&String, &Value)> {
     value.as_object().into_iter().flat_map(Map::iter)
@@ -244,7 +241,7 @@ fn write_string(out: &mut Vec<u8>, number: u64, value: &Value) {
 }
 
 fn write_strings(out: &mut Vec<u8>, number: u64, values: &Value) {
-    for text in list(values).iter().filter_map(Value::as_str) {
+    for text in items(values).iter().filter_map(Value::as_str) {
         write_bytes(out, number, text.as_bytes());
     }
 }

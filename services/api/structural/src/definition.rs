@@ -20,6 +20,7 @@ mod spec;
 
 use std::collections::BTreeSet;
 
+use api_machinery::json::str_at;
 use api_machinery::{FieldError, FieldPath};
 use serde_json::{Value, json};
 
@@ -29,7 +30,7 @@ use crate::publish::has_unknown_types;
 use crate::schema::SchemaNode;
 use crate::value;
 pub use conversion::validate_client_config;
-use internal_form::{InternalCrd, string_field};
+use internal_form::InternalCrd;
 
 /// Maximum number of versions. Upstream has no such limit. Here each version is a separate resource with a
 /// copy of all names, and tenants share a process.
@@ -148,7 +149,7 @@ pub fn validate_definition(definition: &Value, old: Option<&Value>) -> Vec<Field
     let mut errors = Vec::new();
     if old_crd.is_none() {
         let name = definition.pointer("/metadata/name").and_then(Value::as_str).unwrap_or_default();
-        if name != format!("{}.{}", string_field(crd.names, "plural"), crd.group) {
+        if name != format!("{}.{}", str_at(crd.names, "plural"), crd.group) {
             let reason = "must be spec.names.plural+\".\"+spec.group";
             errors.push(FieldPath::new("metadata").child("name").invalid(name, reason));
         }
@@ -212,7 +213,7 @@ fn options_for_update(crd: &InternalCrd<'_>, old_crd: &InternalCrd<'_>, old: &Va
 
     let established =
         old.pointer("/status/conditions").and_then(Value::as_array).into_iter().flatten().any(|condition| {
-            string_field(condition, "type") == "Established" && string_field(condition, "status") == "True"
+            str_at(condition, "type") == "Established" && str_at(condition, "status") == "True"
         });
 
     ValidationOptions {

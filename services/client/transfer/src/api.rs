@@ -6,13 +6,12 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use api_machinery::json::{items, text};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use reqwest::Method;
 use reqwest::header::{ACCEPT, CONTENT_TYPE, WARNING};
 use serde_json::{Value, json};
-
-use crate::portable::{items, text};
 
 /// Longer than the API server's own limit of 60 s, whose error says more.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(70);

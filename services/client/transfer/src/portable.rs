@@ -2,6 +2,7 @@
 
 use std::collections::HashSet;
 
+use api_machinery::json::{items, text};
 use serde::Serialize;
 use serde_json::Value;
 
@@ -71,16 +72,6 @@ impl TransferResult {
         let name = name.to_owned();
         TransferResult { kind, namespace, name, outcome, detail: detail.into() }
     }
-}
-
-/// Returns a string, or the empty one for any other value.
-pub(crate) fn text(value: &Value) -> &str {
-    value.as_str().unwrap_or_default()
-}
-
-/// Returns the items of an array, or none for any other value.
-pub(crate) fn items(value: &Value) -> &[Value] {
-    value.as_array().map(Vec::as_slice).unwrap_or_default()
 }
 
 /// Returns the kind, the namespace and the name.

@@ -3,11 +3,12 @@
 use std::collections::HashSet;
 
 use anyhow::{Context, Result};
+use api_machinery::json::{items, text};
 use futures::future::BoxFuture;
 use serde_json::{Value, json};
 
 use crate::api::{KubernetesClient, encode_segment, group_path};
-use crate::portable::{self, TransferOutcome, TransferResult, items, text};
+use crate::portable::{self, TransferOutcome, TransferResult};
 
 /// The page size of kubectl.
 const PAGE_SIZE: usize = 500;

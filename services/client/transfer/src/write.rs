@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use api_machinery::json::{items, text};
 use futures::future::BoxFuture;
 use futures::stream::{self, StreamExt};
 use reqwest::Method;
@@ -11,8 +12,7 @@ use serde_json::{Value, json};
 
 use crate::api::{KubernetesClient, encode_segment, group_path};
 use crate::portable::{
-    LAST_STAGE, OWNERS_ANNOTATION, TransferOutcome, TransferResult, built_in_kind, caveat, identity, items,
-    stage, text,
+    LAST_STAGE, OWNERS_ANNOTATION, TransferOutcome, TransferResult, built_in_kind, caveat, identity, stage,
 };
 
 /// Concurrent writes share Raft entries, but must leave room for the cluster's own requests.

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Context, Result, ensure};
+use api_machinery::json::text;
 use base_ids::{ClusterId, Slug};
 use base_net::pki;
 use client_rest::{ManagerClient, cluster_path};
@@ -19,7 +20,6 @@ use tokio::net::{TcpListener, TcpStream};
 
 use crate::support::{
     ORGANIZATION, Objects, condition, developer_token, eventually, render, schemaless_crd, start_controller,
-    text,
 };
 
 const KIND: &str = "RoadsteadControlPlane";

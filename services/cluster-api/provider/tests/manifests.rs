@@ -1,12 +1,13 @@
 //! Tests that the shipped manifests fit the program.
 
 use anyhow::Result;
+use api_machinery::json::items;
 use cluster_api_provider_roadstead::api::RoadsteadControlPlane;
 use cluster_api_provider_roadstead::plan::Outcome;
 use cluster_api_provider_roadstead::status;
 use serde_json::{Value, json};
 
-use crate::support::{items, render};
+use crate::support::render;
 
 /// Asserts that `value` has exactly the fields of `schema`, with their types.
 fn assert_fits(schema: &Value, value: &Value, path: &str) {

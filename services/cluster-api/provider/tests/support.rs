@@ -6,6 +6,7 @@ use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
+use api_machinery::json::{items, text};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use client_rest::ManagerClient;
@@ -88,16 +89,6 @@ pub fn condition<'a>(object: &'a Value, kind: &str) -> &'a Value {
         .iter()
         .find(|condition| condition["type"] == kind)
         .unwrap_or(&Value::Null)
-}
-
-/// Returns the items of an array, or none for any other value.
-pub fn items(value: &Value) -> &[Value] {
-    value.as_array().map_or(&[], Vec::as_slice)
-}
-
-/// Returns a string, or an empty one for any other value.
-pub fn text(value: &Value) -> &str {
-    value.as_str().unwrap_or_default()
 }
 
 /// A client for the objects of one namespace, and for those without a namespace.

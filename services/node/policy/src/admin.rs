@@ -10,6 +10,7 @@
 
 use std::net::IpAddr;
 
+use api_machinery::json::items;
 use k8s_openapi::api::networking::v1::{NetworkPolicyPeer, NetworkPolicyPort};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
@@ -95,7 +96,7 @@ impl AdminPolicy {
         let mut subject = AdminRule::default();
         subject.add_peer(&spec["subject"])?;
         let rules = |direction, peers| {
-            items(&spec[direction]).filter_map(|rule| AdminRule::parse(rule, peers)).collect()
+            items(&spec[direction]).iter().filter_map(|rule| AdminRule::parse(rule, peers)).collect()
         };
         Some(AdminPolicy {
             priority: spec["priority"].as_i64().unwrap_or(0),
@@ -110,8 +111,8 @@ impl AdminRule {
     fn parse(value: &Value, peers_field: &str) -> Option<AdminRule> {
         let action = RuleAction::deserialize(&value["action"]).unwrap_or_default();
         let mut rule = AdminRule { action, ..AdminRule::default() };
-        if items(&value[peers_field]).all(|peer| rule.add_peer(peer).is_some())
-            && items(&value["ports"]).all(|port| rule.add_port(port).is_some())
+        if items(&value[peers_field]).iter().all(|peer| rule.add_peer(peer).is_some())
+            && items(&value["ports"]).iter().all(|port| rule.add_port(port).is_some())
         {
             return Some(rule);
         }
@@ -174,8 +175,4 @@ impl TryFrom<serde_json::Map<String, Value>> for StrictSelector {
             .map(StrictSelector)
             .ok_or("invalid label selector")
     }
-}
-
-fn items(list: &Value) -> impl Iterator<Item = &Value> {
-    list.as_array().into_iter().flatten()
 }

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeSet;
 
+use api_machinery::json::items;
 use api_machinery::{Document, Gvr, Object, Status};
 use async_trait::async_trait;
 use serde_json::{Value, json};
@@ -289,10 +290,6 @@ fn is_set(value: &Value) -> bool {
         Value::Object(members) => !members.is_empty(),
         _ => true,
     }
-}
-
-fn items(list: &Value) -> &[Value] {
-    list.as_array().map_or(&[], Vec::as_slice)
 }
 
 /// A mirror pod's only owner must be its Node. Any other owner would let it pass for a controller's pod.

@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, HashSet};
 use std::fmt;
 use std::sync::Arc;
 
+use api_machinery::json::{str_at, value_at};
 use api_machinery::{Document, Gvr, Object, Status};
 use async_trait::async_trait;
 use serde_json::Value;
@@ -282,8 +283,8 @@ fn violations(spec: &Value, annotations: Option<&Value>, policy: SecurityPolicy)
     }
     let restricted_since = |version: u32| level == SecurityLevel::Restricted && minor >= version;
     // Root in a user namespace has no privileges on the node.
-    let is_relaxed = minor >= 35 && bool_at(spec, "/hostUsers") == Some(false);
-    let needs_linux_settings = minor < 25 || string_at(spec, "/os/name") != Some("windows");
+    let is_relaxed = minor >= 35 && value_at(spec, "hostUsers").as_bool() == Some(false);
+    let needs_linux_settings = minor < 25 || value_at(spec, "os.name").as_str() != Some("windows");
     let list = |name: &str| spec.get(name).and_then(Value::as_array).into_iter().flatten();
     let containers =
         list("initContainers").chain(list("containers")).chain(list("ephemeralContainers")).collect();
@@ -314,7 +315,7 @@ fn violations(spec: &Value, annotations: Option<&Value>, policy: SecurityPolicy)
     report(
         "privileged",
         pod.describe_containers_where(|container| {
-            bool_at(container, "/securityContext/privileged") == Some(true)
+            value_at(container, "securityContext.privileged").as_bool() == Some(true)
         })
         .map(|subjects| format!("{subjects} must not set securityContext.privileged=true")),
     );
@@ -334,7 +335,7 @@ fn violations(spec: &Value, annotations: Option<&Value>, policy: SecurityPolicy)
         report(
             "allowPrivilegeEscalation != false",
             pod.describe_containers_where(|container| {
-                bool_at(container, "/securityContext/allowPrivilegeEscalation") != Some(false)
+                value_at(container, "securityContext.allowPrivilegeEscalation").as_bool() != Some(false)
             })
             .map(|subjects| format!("{subjects} must set securityContext.allowPrivilegeEscalation=false")),
         );
@@ -402,14 +403,8 @@ const SAFE_SYSCTLS: [(&str, u32); 12] = [
     ("net.ipv4.tcp_wmem", 32),
 ];
 
-fn bool_at(value: &Value, pointer: &str) -> Option<bool> {
-    value.pointer(pointer)?.as_bool()
-}
-fn string_at<'a>(value: &'a Value, pointer: &str) -> Option<&'a str> {
-    value.pointer(pointer)?.as_str()
-}
 fn name_of(value: &Value) -> &str {
-    value.get("name").and_then(Value::as_str).unwrap_or_default()
+    str_at(value, "name")
 }
 
 fn quoted(names: &[&str]) -> String {
@@ -446,8 +441,9 @@ impl PodSpecView<'_> {
     }
 
     fn host_process(&self) -> Option<String> {
-        let is_set =
-            |value: &Value| bool_at(value, "/securityContext/windowsOptions/hostProcess") == Some(true);
+        let is_set = |value: &Value| {
+            value_at(value, "securityContext.windowsOptions.hostProcess").as_bool() == Some(true)
+        };
         let mut setters = Vec::new();
         if is_set(self.spec) {
             setters.push("pod".to_owned());
@@ -570,7 +566,7 @@ impl PodSpecView<'_> {
     fn forbidden_profiles(&self, kind: &str, allowed: &[&str]) -> Option<(String, String)> {
         let pointer = format!("/securityContext/{kind}/type");
         let forbidden_type = |value: &Value| {
-            string_at(value, &pointer).filter(|item| !allowed.contains(item)).map(str::to_owned)
+            value.pointer(&pointer)?.as_str().filter(|item| !allowed.contains(item)).map(str::to_owned)
         };
         let mut setters = Vec::new();
         let mut value = None;
@@ -651,7 +647,7 @@ impl PodSpecView<'_> {
             let container_hosts: Vec<&str> = handlers
                 .iter()
                 .flat_map(|handler| ["httpGet", "tcpSocket"].map(|kind| format!("{handler}/{kind}/host")))
-                .filter_map(|pointer| string_at(container, &pointer))
+                .filter_map(|pointer| container.pointer(&pointer)?.as_str())
                 .filter(|host| !host.is_empty())
                 .collect();
             if !container_hosts.is_empty() {
@@ -668,7 +664,7 @@ impl PodSpecView<'_> {
     }
 
     fn run_as_non_root(&self) -> Option<String> {
-        let non_root = |value: &Value| bool_at(value, "/securityContext/runAsNonRoot");
+        let non_root = |value: &Value| value_at(value, "securityContext.runAsNonRoot").as_bool();
         let pod = non_root(self.spec);
         let mut setters = Vec::new();
         if pod == Some(false) {
@@ -701,7 +697,7 @@ impl PodSpecView<'_> {
 
     fn proc_mount(&self) -> Option<String> {
         self.describe_containers_where(|container| {
-            string_at(container, "/securityContext/procMount").is_some_and(|mount| mount != "Default")
+            value_at(container, "securityContext.procMount").as_str().is_some_and(|mount| mount != "Default")
         })
         .map(|subjects| format!("{subjects} must not set securityContext.procMount to \"Unmasked\""))
     }
@@ -733,10 +729,11 @@ impl PodSpecView<'_> {
     }
 
     fn seccomp_missing(&self) -> Option<String> {
-        if string_at(self.spec, "/securityContext/seccompProfile/type").is_some() {
+        let has_profile = |value: &Value| value_at(value, "securityContext.seccompProfile.type").is_string();
+        if has_profile(self.spec) {
             return None;
         }
-        self.describe_containers_where(|container| string_at(container, "/securityContext/seccompProfile/type").is_none()).map(|subjects| {
+        self.describe_containers_where(|container| !has_profile(container)).map(|subjects| {
             format!("pod or {subjects} must set securityContext.seccompProfile.type to \"RuntimeDefault\" or \"Localhost\"")
         })
     }

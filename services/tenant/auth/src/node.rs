@@ -12,6 +12,7 @@ use std::cell::OnceCell;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
+use api_machinery::json::{list_at, str_at};
 use api_machinery::{JsonCursor, steps};
 use parking_lot::Mutex;
 use serde_json::Value;
@@ -276,14 +277,14 @@ impl NodeAuthorizer {
     /// Returns true if the object's `spec.nodeName` is the requesting node. `namespace` is empty for a cluster-scoped one.
     fn belongs_to_node(&self, collection: &str, namespace: &str, request: &NodeRequest<'_>) -> bool {
         let body = self.body(&stored::key(collection, namespace, request.name));
-        body.is_some_and(|body| string_at(&body, "/spec/nodeName") == Some(request.node))
+        body.is_some_and(|body| name_at(&body, "spec.nodeName") == Some(request.node))
     }
 
     /// Returns true if a pod on the node uses the claim that the volume is bound to.
     fn node_uses_volume(&self, index: &PodIndex, request: &NodeRequest<'_>) -> bool {
         let Some(body) = self.body(&stored::key("persistentvolumes", "", request.name)) else { return false };
         let (Some(namespace), Some(name)) =
-            (string_at(&body, "/spec/claimRef/namespace"), string_at(&body, "/spec/claimRef/name"))
+            (name_at(&body, "spec.claimRef.namespace"), name_at(&body, "spec.claimRef.name"))
         else {
             return false;
         };
@@ -301,11 +302,11 @@ impl NodeAuthorizer {
         for (namespace, claim) in claims {
             let volume =
                 self.body(&stored::key("persistentvolumeclaims", namespace, claim)).and_then(|body| {
-                    self.body(&stored::key("persistentvolumes", "", string_at(&body, "/spec/volumeName")?))
+                    self.body(&stored::key("persistentvolumes", "", name_at(&body, "spec.volumeName")?))
                 });
             let Some(volume) = volume else { continue };
             let claimed =
-                (string_at(&volume, "/spec/claimRef/namespace"), string_at(&volume, "/spec/claimRef/name"));
+                (name_at(&volume, "spec.claimRef.namespace"), name_at(&volume, "spec.claimRef.name"));
             // A claim can name any volume. Only the volume's `claimRef` proves the binding.
             if claimed == (Some(namespace), Some(claim))
                 && references_secret(&volume["spec"], namespace, request)
@@ -469,12 +470,9 @@ fn authorize_csi_node(request: &NodeRequest<'_>) -> AuthorizationDecision {
     allow()
 }
 
-fn string_at<'a>(value: &'a Value, pointer: &str) -> Option<&'a str> {
-    value.pointer(pointer)?.as_str().filter(|text| !text.is_empty())
-}
-
-fn array_at<'a>(value: &'a Value, pointer: &str) -> &'a [Value] {
-    value.pointer(pointer).and_then(Value::as_array).map_or(&[], Vec::as_slice)
+/// Returns the name at `path`. An empty name refers to nothing.
+fn name_at<'a>(value: &'a Value, path: &str) -> Option<&'a str> {
+    Some(str_at(value, path)).filter(|name| !name.is_empty())
 }
 
 /// Parses an object, and charges the steps for it. Any number of pods can refer to one large claim, and any number of
@@ -487,7 +485,7 @@ fn parse_body(entry: &StoredEntry) -> Option<Value> {
 /// Returns the pod's node and the objects that the pod refers to.
 fn bound_pod(entry: &StoredEntry) -> Option<(Box<str>, PodReferences)> {
     let body = parse_body(entry)?;
-    let node = string_at(&body, "/spec/nodeName")?;
+    let node = name_at(&body, "spec.nodeName")?;
     let mut references: BTreeSet<(ReferenceKind, Box<str>)> = BTreeSet::new();
 
     // A node creates its own mirror pods. If their references were trusted, a node could read any object.
@@ -501,58 +499,58 @@ fn bound_pod(entry: &StoredEntry) -> Option<(Box<str>, PodReferences)> {
             }
         };
 
-        add_reference(ReferenceKind::ServiceAccount, string_at(&body, "/spec/serviceAccountName"));
-        for secret in array_at(&body, "/spec/imagePullSecrets") {
-            add_reference(ReferenceKind::Secret, string_at(secret, "/name"));
+        add_reference(ReferenceKind::ServiceAccount, name_at(&body, "spec.serviceAccountName"));
+        for secret in list_at(&body, "spec.imagePullSecrets") {
+            add_reference(ReferenceKind::Secret, name_at(secret, "name"));
         }
 
-        for list in ["/spec/containers", "/spec/initContainers", "/spec/ephemeralContainers"] {
-            for container in array_at(&body, list) {
-                for source in array_at(container, "/envFrom") {
-                    add_reference(ReferenceKind::Secret, string_at(source, "/secretRef/name"));
-                    add_reference(ReferenceKind::ConfigMap, string_at(source, "/configMapRef/name"));
+        for list in ["spec.containers", "spec.initContainers", "spec.ephemeralContainers"] {
+            for container in list_at(&body, list) {
+                for source in list_at(container, "envFrom") {
+                    add_reference(ReferenceKind::Secret, name_at(source, "secretRef.name"));
+                    add_reference(ReferenceKind::ConfigMap, name_at(source, "configMapRef.name"));
                 }
-                for variable in array_at(container, "/env") {
-                    add_reference(ReferenceKind::Secret, string_at(variable, "/valueFrom/secretKeyRef/name"));
+                for variable in list_at(container, "env") {
+                    add_reference(ReferenceKind::Secret, name_at(variable, "valueFrom.secretKeyRef.name"));
                     add_reference(
                         ReferenceKind::ConfigMap,
-                        string_at(variable, "/valueFrom/configMapKeyRef/name"),
+                        name_at(variable, "valueFrom.configMapKeyRef.name"),
                     );
                 }
             }
         }
 
-        let pod_name = string_at(&body, "/metadata/name").unwrap_or_default();
-        for volume in array_at(&body, "/spec/volumes") {
-            add_reference(ReferenceKind::Secret, string_at(volume, "/secret/secretName"));
-            add_reference(ReferenceKind::ConfigMap, string_at(volume, "/configMap/name"));
-            add_reference(ReferenceKind::Claim, string_at(volume, "/persistentVolumeClaim/claimName"));
+        let pod_name = str_at(&body, "metadata.name");
+        for volume in list_at(&body, "spec.volumes") {
+            add_reference(ReferenceKind::Secret, name_at(volume, "secret.secretName"));
+            add_reference(ReferenceKind::ConfigMap, name_at(volume, "configMap.name"));
+            add_reference(ReferenceKind::Claim, name_at(volume, "persistentVolumeClaim.claimName"));
             if volume.get("ephemeral").is_some() {
-                let claim = format!("{pod_name}-{}", string_at(volume, "/name").unwrap_or_default());
+                let claim = format!("{pod_name}-{}", str_at(volume, "name"));
                 add_reference(ReferenceKind::Claim, Some(&claim));
             }
-            for source in array_at(volume, "/projected/sources") {
-                add_reference(ReferenceKind::Secret, string_at(source, "/secret/name"));
-                add_reference(ReferenceKind::ConfigMap, string_at(source, "/configMap/name"));
+            for source in list_at(volume, "projected.sources") {
+                add_reference(ReferenceKind::Secret, name_at(source, "secret.name"));
+                add_reference(ReferenceKind::ConfigMap, name_at(source, "configMap.name"));
             }
 
             // Other volume types that have their own Secret (cephfs, rbd, iscsi, csi, azureFile, …).
             for driver in volume.as_object().into_iter().flat_map(|volume| volume.values()) {
-                add_reference(ReferenceKind::Secret, string_at(driver, "/secretRef/name"));
-                add_reference(ReferenceKind::Secret, string_at(driver, "/nodePublishSecretRef/name"));
-                add_reference(ReferenceKind::Secret, string_at(driver, "/secretName"));
+                add_reference(ReferenceKind::Secret, name_at(driver, "secretRef.name"));
+                add_reference(ReferenceKind::Secret, name_at(driver, "nodePublishSecretRef.name"));
+                add_reference(ReferenceKind::Secret, name_at(driver, "secretName"));
             }
         }
 
-        for claim in array_at(&body, "/spec/resourceClaims") {
-            add_reference(ReferenceKind::ResourceClaim, string_at(claim, "/resourceClaimName"));
+        for claim in list_at(&body, "spec.resourceClaims") {
+            add_reference(ReferenceKind::ResourceClaim, name_at(claim, "resourceClaimName"));
         }
-        for claim in array_at(&body, "/status/resourceClaimStatuses") {
-            add_reference(ReferenceKind::ResourceClaim, string_at(claim, "/resourceClaimName"));
+        for claim in list_at(&body, "status.resourceClaimStatuses") {
+            add_reference(ReferenceKind::ResourceClaim, name_at(claim, "resourceClaimName"));
         }
         add_reference(
             ReferenceKind::ResourceClaim,
-            string_at(&body, "/status/extendedResourceClaimStatus/resourceClaimName"),
+            name_at(&body, "status.extendedResourceClaimStatus.resourceClaimName"),
         );
     }
 
@@ -569,10 +567,7 @@ fn references_secret(spec: &Value, claim_namespace: &str, request: &NodeRequest<
             (field.ends_with("SecretRef") && !field.starts_with("controller")) || *field == "secretRef"
         });
         let by_reference = secret_refs.filter_map(|(_, reference)| {
-            Some((
-                string_at(reference, "/namespace").unwrap_or(claim_namespace),
-                string_at(reference, "/name")?,
-            ))
+            Some((name_at(reference, "namespace").unwrap_or(claim_namespace), name_at(reference, "name")?))
         });
         let field = |name: &str| source.get(name).and_then(Value::as_str);
         let azure =

@@ -1,8 +1,8 @@
 //! Shared helpers that read Kubernetes JSON and build write actions.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use api_machinery::json::string_map;
 use api_machinery::{Document, Gvk, LabelRequirement, LabelSelector, Object};
 use api_reconcile::{DeleteRequest, InvolvedObject, PatchKind, ReconcileAction};
 use base_clock::{Timestamp, rfc3339};
@@ -42,11 +42,6 @@ pub(crate) fn parse_selector(value: Option<&Value>) -> Option<LabelSelector> {
 pub(crate) fn map_selector(value: Option<&Value>) -> Option<LabelSelector> {
     let labels = string_map(value?);
     if labels.is_empty() { None } else { Some(LabelSelector::from_map(&labels)) }
-}
-
-pub(crate) fn string_map(value: &Value) -> BTreeMap<String, String> {
-    let members = value.as_object().into_iter().flatten();
-    members.filter_map(|(key, value)| Some((key.clone(), value.as_str()?.to_owned()))).collect()
 }
 
 /// Returns the object as a document with `apiVersion` and `kind`, ready to be modified and written back.
@@ -271,6 +266,8 @@ pub(crate) fn seconds_between(from: Timestamp, to: Timestamp) -> i64 {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use super::*;
 
     #[test]

@@ -2,11 +2,11 @@
 
 use std::collections::HashSet;
 
+use api_machinery::json::{list_at, str_at};
 use api_machinery::{FieldError, FieldPath};
 use base64::Engine;
 use serde_json::{Value, json};
 
-use super::internal_form::{array_or_empty, string_field};
 use crate::formats;
 use api_machinery::validation;
 
@@ -20,7 +20,7 @@ pub(super) fn has_recognized_version_or_none(conversion: Option<&Value>) -> bool
 }
 
 fn review_versions(conversion: Option<&Value>) -> &[Value] {
-    array_or_empty(conversion.and_then(|conversion| conversion.pointer("/webhook/conversionReviewVersions")))
+    list_at(conversion.unwrap_or(&Value::Null), "webhook.conversionReviewVersions")
 }
 
 fn client_config(conversion: &Value) -> Option<&Value> {
@@ -30,7 +30,7 @@ fn client_config(conversion: &Value) -> Option<&Value> {
 pub(super) fn has_invalid_ca(conversion: Option<&Value>) -> bool {
     let config = conversion.and_then(client_config);
     config
-        .map(|config| string_field(config, "caBundle"))
+        .map(|config| str_at(config, "caBundle"))
         .is_some_and(|ca| !ca.is_empty() && !is_valid_ca_bundle(ca))
 }
 
@@ -57,14 +57,14 @@ pub(super) fn validate(
     let Some(conversion) = conversion else { return };
     let config_path = field_path.child("webhookClientConfig");
     let versions_path = field_path.child("conversionReviewVersions");
-    match string_field(conversion, "strategy") {
+    match str_at(conversion, "strategy") {
         "" => errors.push(field_path.child("strategy").required("")),
         "None" | "Webhook" => {}
         other => errors.push(field_path.child("strategy").not_supported(other, &["None", "Webhook"])),
     }
 
     let versions = review_versions(Some(conversion));
-    if string_field(conversion, "strategy") != "Webhook" {
+    if str_at(conversion, "strategy") != "Webhook" {
         if client_config(conversion).is_some() {
             errors.push(config_path.forbidden("should not be set when strategy is not set to Webhook"));
         }
@@ -78,7 +78,7 @@ pub(super) fn validate(
         None => errors.push(config_path.required("required when strategy is set to Webhook")),
         Some(config) => {
             validate_client_config(&config_path, config, errors);
-            let ca = string_field(config, "caBundle");
+            let ca = str_at(config, "caBundle");
             if !ca.is_empty() && !allow_invalid_ca && !is_valid_ca_bundle(ca) {
                 let reason = "unable to load root certificates: unable to parse bytes as PEM block";
                 errors.push(config_path.child("caBundle").invalid(ca, reason));
@@ -163,7 +163,7 @@ fn validate_webhook_url(field_path: &FieldPath, url: &str, errors: &mut Vec<Fiel
 fn validate_webhook_service(field_path: &FieldPath, service: &Value, errors: &mut Vec<FieldError>) {
     // Upstream swaps the name and namespace arguments, so a missing one is reported under the other's path.
     for (checked_key, reported_key) in [("namespace", "name"), ("name", "namespace")] {
-        if string_field(service, checked_key).is_empty() {
+        if str_at(service, checked_key).is_empty() {
             errors.push(field_path.child(reported_key).required(""));
         }
     }

@@ -2,18 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use api_machinery::json::{items, list_at, str_at};
 use api_machinery::{FieldError, go};
 use serde_json::Value;
 
 use crate::schema::SchemaNode;
-
-pub(super) fn string_field<'a>(value: &'a Value, key: &str) -> &'a str {
-    value.get(key).and_then(Value::as_str).unwrap_or_default()
-}
-
-pub(super) fn array_or_empty(value: Option<&Value>) -> &[Value] {
-    value.and_then(Value::as_array).map_or(&[], Vec::as_slice)
-}
 
 /// The settings of one version, or the settings that all versions share.
 #[derive(Default)]
@@ -70,7 +63,7 @@ impl CrdVersion<'_> {
 impl<'a> InternalCrd<'a> {
     pub fn from_json(definition: &'a Value) -> InternalCrd<'a> {
         let spec = definition.get("spec").unwrap_or(&Value::Null);
-        let versions = array_or_empty(spec.get("versions"));
+        let versions = list_at(spec, "versions");
 
         // Settings that are equal in all versions move to the top level.
         let is_shared = |key: &str| {
@@ -89,15 +82,15 @@ impl<'a> InternalCrd<'a> {
                     .map(|props| (SchemaNode::from_props(props), props)),
                 has_validation: schema.is_some(),
                 subresources: get("subresources"),
-                columns: array_or_empty(get("additionalPrinterColumns")),
-                selectable_fields: array_or_empty(get("selectableFields")),
+                columns: get("additionalPrinterColumns").map(items).unwrap_or_default(),
+                selectable_fields: get("selectableFields").map(items).unwrap_or_default(),
             }
         };
 
         let flag = |version: &Value, key: &str| version.get(key) == Some(&Value::Bool(true));
         InternalCrd {
-            group: string_field(spec, "group"),
-            scope: string_field(spec, "scope"),
+            group: str_at(spec, "group"),
+            scope: str_at(spec, "scope"),
             names: spec.get("names").unwrap_or(&Value::Null),
             preserve_unknown_fields: flag(spec, "preserveUnknownFields"),
             conversion: spec.get("conversion").filter(|conversion| !conversion.is_null()),
@@ -105,7 +98,7 @@ impl<'a> InternalCrd<'a> {
             versions: versions
                 .iter()
                 .map(|version| CrdVersion {
-                    name: string_field(version, "name"),
+                    name: str_at(version, "name"),
                     served: flag(version, "served"),
                     storage: flag(version, "storage"),
                     deprecated: flag(version, "deprecated"),

@@ -2,14 +2,13 @@
 
 use std::collections::BTreeSet;
 
+use api_machinery::json::{list_at, str_at};
 use api_machinery::{FieldError, FieldPath};
 use serde_json::{Value, json};
 
 use super::ValidationOptions;
 use super::conversion;
-use super::internal_form::{
-    CrdVersion, InternalCrd, VersionSettings, array_or_empty, has_status, string_field,
-};
+use super::internal_form::{CrdVersion, InternalCrd, VersionSettings, has_status};
 use super::schema;
 use crate::metadata::mixed_case_message;
 use crate::nonstructural;
@@ -87,7 +86,7 @@ pub(super) fn validate(
 
     let names_path = field_path.child("names");
     for key in ["plural", "singular", "kind", "listKind"] {
-        if string_field(crd.names, key).is_empty() {
+        if str_at(crd.names, key).is_empty() {
             errors.push(names_path.child(key).required(""));
         }
     }
@@ -109,11 +108,11 @@ pub(super) fn validate(
     }
     let conversion_path = field_path.child("conversion");
     if let Some(conversion) = crd.conversion
-        && string_field(conversion, "strategy") != "None"
+        && str_at(conversion, "strategy") != "None"
         && crd.preserve_unknown_fields
     {
         let reason = "must be None if spec.preserveUnknownFields is true";
-        errors.push(conversion_path.child("strategy").invalid(string_field(conversion, "strategy"), reason));
+        errors.push(conversion_path.child("strategy").invalid(str_at(conversion, "strategy"), reason));
     }
     conversion::validate(
         &conversion_path,
@@ -258,7 +257,7 @@ fn validate_schema(
 pub(super) fn validate_names(field_path: &FieldPath, names: Option<&Value>, errors: &mut Vec<FieldError>) {
     let Some(names) = names else { return };
     for key in ["plural", "singular"] {
-        let name = string_field(names, key);
+        let name = str_at(names, key);
         let reasons = validation::dns_1035_label(name);
         if !name.is_empty() && !reasons.is_empty() {
             errors.push(field_path.child(key).invalid(name, reasons.join(",")));
@@ -266,7 +265,7 @@ pub(super) fn validate_names(field_path: &FieldPath, names: Option<&Value>, erro
     }
 
     for key in ["kind", "listKind"] {
-        let name = string_field(names, key);
+        let name = str_at(names, key);
         let reasons = validation::dns_1035_label(&name.to_lowercase());
         if !name.is_empty() && !reasons.is_empty() {
             errors.push(field_path.child(key).invalid(name, mixed_case_message(&reasons)));
@@ -274,7 +273,7 @@ pub(super) fn validate_names(field_path: &FieldPath, names: Option<&Value>, erro
     }
 
     let validate_name_list = |key: &str, errors: &mut Vec<FieldError>| {
-        let entries = array_or_empty(names.get(key));
+        let entries = list_at(names, key);
         if entries.len() > MAX_NAMES {
             errors.push(field_path.child(key).too_many(entries.len(), MAX_NAMES));
             return;
@@ -288,8 +287,8 @@ pub(super) fn validate_names(field_path: &FieldPath, names: Option<&Value>, erro
     };
 
     validate_name_list("shortNames", errors);
-    let kind = string_field(names, "kind");
-    if !kind.is_empty() && kind == string_field(names, "listKind") {
+    let kind = str_at(names, "kind");
+    if !kind.is_empty() && kind == str_at(names, "listKind") {
         errors.push(field_path.child("listKind").invalid(kind, "kind and listKind may not be the same"));
     }
     validate_name_list("categories", errors);
@@ -310,17 +309,13 @@ pub(super) fn validate_immutable(
     let names_path = field_path.child("names");
     if names_are_immutable {
         require_unchanged(field_path.child("scope"), crd.scope, old_crd.scope);
-        require_unchanged(
-            names_path.child("kind"),
-            string_field(crd.names, "kind"),
-            string_field(old_crd.names, "kind"),
-        );
+        require_unchanged(names_path.child("kind"), str_at(crd.names, "kind"), str_at(old_crd.names, "kind"));
     }
     require_unchanged(field_path.child("group"), crd.group, old_crd.group);
     require_unchanged(
         names_path.child("plural"),
-        string_field(crd.names, "plural"),
-        string_field(old_crd.names, "plural"),
+        str_at(crd.names, "plural"),
+        str_at(old_crd.names, "plural"),
     );
 }
 
@@ -332,12 +327,12 @@ fn validate_columns(field_path: &FieldPath, columns: &[Value], errors: &mut Vec<
 
     for (index, column) in columns.iter().enumerate() {
         let field_path = field_path.index(index);
-        if string_field(column, "name").is_empty() {
+        if str_at(column, "name").is_empty() {
             errors.push(field_path.child("name").required(""));
         }
 
         let types = format!("must be one of {}", COLUMN_TYPES.join(","));
-        match string_field(column, "type") {
+        match str_at(column, "type") {
             "" => errors.push(field_path.child("type").required(types)),
             kind if !COLUMN_TYPES.contains(&kind) => {
                 errors.push(field_path.child("type").invalid(kind, types))
@@ -345,14 +340,14 @@ fn validate_columns(field_path: &FieldPath, columns: &[Value], errors: &mut Vec<
             _ => {}
         }
 
-        let format = string_field(column, "format");
+        let format = str_at(column, "format");
         if !format.is_empty() && !COLUMN_FORMATS.contains(&format) {
             let reason = format!("must be one of {}", COLUMN_FORMATS.join(","));
             errors.push(field_path.child("format").invalid(format, reason));
         }
 
         let json_path_field = field_path.child("JSONPath");
-        match string_field(column, "jsonPath") {
+        match str_at(column, "jsonPath") {
             "" => errors.push(json_path_field.required("")),
             path => drop(is_simple_path(&json_path_field, path, errors)),
         }
@@ -376,7 +371,7 @@ fn validate_subresources(field_path: &FieldPath, subresources: Option<&Value>, e
         ("labelSelectorPath", &[".spec.", ".status."], "should be a json path under either .spec or .status"),
     ] {
         let field_path = field_path.child(&format!("scale.{key}"));
-        match string_field(scale, key) {
+        match str_at(scale, key) {
             "" if key == "labelSelectorPath" => {}
             "" => errors.push(field_path.required("")),
             path => {
@@ -405,7 +400,7 @@ fn validate_selectable_fields(
     let mut unique = BTreeSet::new();
     for (index, field) in settings.selectable_fields.iter().enumerate() {
         let field_path = field_path.index(index).child("jsonPath");
-        let json_path = string_field(field, "jsonPath");
+        let json_path = str_at(field, "jsonPath");
         if json_path.is_empty() {
             errors.push(field_path.required(""));
             continue;

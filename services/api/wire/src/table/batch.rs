@@ -1,10 +1,10 @@
 //! Table printers for jobs, autoscalers, scheduling and dynamic resource allocation.
 
+use api_machinery::json::{str_at, value_at};
 use serde_json::Value;
 
 use super::row::{
     NONE, RowSource, UNKNOWN, UNSET, format_optional_bool, format_scalar, parse_time, selector_or_none,
-    str_at, value_at,
 };
 use super::{
     AGE, CONTAINERS, IMAGES, NAME, NAME_AND_AGE, SELECTOR, TablePrinter, boolean, human_duration, number,

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeSet;
 
+use api_machinery::json::{list_at, str_at};
 use serde_json::{Value, json};
 
 use super::row::{
     NONE, RowSource, UNKNOWN, UNSET, format_labels, format_scalar, format_truncated_list, join_with_commas,
-    list_at, non_empty_or, str_at,
+    non_empty_or,
 };
 use super::{
     AGE, CONTAINERS, IMAGES, NAME, NAME_AND_AGE, SELECTOR, TablePrinter, name_column, number, text, wide,

@@ -1,9 +1,10 @@
 //! Table printers for ingresses, network policies, endpoint slices and IP addresses.
 
+use api_machinery::json::{list_at, str_at};
 use serde_json::Value;
 
 use super::core::load_balancer_addresses;
-use super::row::{NONE, UNSET, format_truncated_list, list_at, selector_or_none, str_at};
+use super::row::{NONE, UNSET, format_truncated_list, selector_or_none};
 use super::{AGE, NAME, TablePrinter, text};
 
 pub(super) fn printer(plural: &str) -> Option<&'static TablePrinter> {

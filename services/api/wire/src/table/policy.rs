@@ -1,10 +1,9 @@
 //! Table printers for disruption budgets, RBAC, certificates, leases, admission and flow control.
 
+use api_machinery::json::str_at;
 use serde_json::{Value, json};
 
-use super::row::{
-    NONE, RowSource, UNSET, format_labels, format_scalar, format_selector, non_empty_or, str_at,
-};
+use super::row::{NONE, RowSource, UNSET, format_labels, format_scalar, format_selector, non_empty_or};
 use super::{AGE, NAME, TablePrinter, human_duration, number, text, wide};
 
 pub(super) fn printer(plural: &str) -> Option<&'static TablePrinter> {

@@ -4,6 +4,7 @@ use std::borrow::Cow;
 use std::cell::{Cell, OnceCell};
 use std::collections::BTreeSet;
 
+use api_machinery::json::{list_at, str_at};
 use api_machinery::{JsonCursor, Object};
 use jiff::Timestamp;
 use serde_json::{Map, Value, json};
@@ -121,15 +122,6 @@ fn body_members(object: &Object) -> Vec<BodyMember<'_>> {
     members
 }
 
-pub(super) fn value_at<'v>(value: &'v Value, path: &str) -> &'v Value {
-    path.split('.').fold(value, |value, part| &value[part])
-}
-pub(super) fn str_at<'v>(value: &'v Value, path: &str) -> &'v str {
-    value_at(value, path).as_str().unwrap_or_default()
-}
-pub(super) fn list_at<'v>(value: &'v Value, path: &str) -> &'v [Value] {
-    value_at(value, path).as_array().map_or(&[], Vec::as_slice)
-}
 pub(super) fn non_empty_or<'v>(text: &'v str, fallback: &'v str) -> &'v str {
     if text.is_empty() { fallback } else { text }
 }

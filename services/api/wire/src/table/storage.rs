@@ -1,8 +1,9 @@
 //! Table printers for storage classes, CSI drivers, volume attachments and storage migrations.
 
+use api_machinery::json::str_at;
 use serde_json::Value;
 
-use super::row::{NONE, UNSET, join_with_commas, non_empty_or, str_at};
+use super::row::{NONE, UNSET, join_with_commas, non_empty_or};
 use super::{AGE, NAME, TablePrinter, boolean, name_column, number, text};
 
 pub(super) fn printer(plural: &str) -> Option<&'static TablePrinter> {

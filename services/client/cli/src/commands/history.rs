@@ -1,6 +1,7 @@
 //! `roadstead history …`. `list` and `diff` use the cluster's Kubernetes API through the manager's proxy.
 
 use anyhow::Result;
+use api_machinery::json::items;
 use client_rest::{ManagerClient, encode_segment};
 use fleet_model::ApiToken;
 use fleet_model::backup::{RestoreTarget, Undelete};
@@ -203,10 +204,6 @@ async fn find_collection(
         }
     }
     Ok(None)
-}
-
-fn items(list: &Value) -> &[Value] {
-    list.as_array().map(Vec::as_slice).unwrap_or_default()
 }
 
 /// Encodes a name from discovery. Dots are kept, because the paths of discovery are compared literally.

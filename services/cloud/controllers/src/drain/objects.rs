@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use api_helpers::{TaintView, tolerates};
+use api_machinery::json::items;
 use api_machinery::{Document, FieldSelector, Gvr, Object, Status};
 use base_clock::Timestamp;
 use serde_json::{Value, json};
@@ -24,10 +25,6 @@ pub(super) async fn list_pods(api: &SharedApi, node: &str) -> Result<Vec<Arc<Obj
     Ok(api.list(&PODS, ListOptions { fields, ..ListOptions::default() }).await?.items)
 }
 
-fn items(list: &Value) -> impl Iterator<Item = &Value> {
-    list.as_array().into_iter().flatten()
-}
-
 fn is_daemon_set_pod(pod: &Object) -> bool {
     pod.controller().is_some_and(|owner| owner.kind == "DaemonSet")
 }
@@ -42,7 +39,7 @@ fn is_finished(pod: &Object) -> bool {
 
 pub(super) fn is_ready(pod: &Object) -> bool {
     let conditions = pod.field("status.conditions").unwrap_or_default();
-    items(&conditions).any(|item| item["type"] == "Ready" && item["status"] == "True")
+    items(&conditions).iter().any(|item| item["type"] == "Ready" && item["status"] == "True")
 }
 
 /// Returns false for DaemonSet pods, static pods and finished pods, like `kubectl drain --ignore-daemonsets`.
@@ -56,7 +53,7 @@ pub(crate) fn claim_names(pod: &Object) -> Vec<String> {
         true => Some(format!("{}-{}", pod.header.name, volume["name"].as_str()?)),
         false => volume["persistentVolumeClaim"]["claimName"].as_str().map(str::to_owned),
     };
-    items(&pod.field("spec.volumes").unwrap_or_default()).filter_map(claim_name).collect()
+    items(&pod.field("spec.volumes").unwrap_or_default()).iter().filter_map(claim_name).collect()
 }
 
 /// Returns `None` for a pod that a drain neither stops nor waits for. The drain began at `started_at`.
@@ -69,7 +66,7 @@ pub(super) fn to_drained_pod(pod: &Object, started_at: Timestamp) -> Option<Drai
     let spec = pod.field("spec").unwrap_or_default();
     let cordon = TaintView { key: "node.kubernetes.io/unschedulable", value: "", effect: "NoSchedule" };
     let has_returned = header.created > started_at
-        && items(&spec["tolerations"]).any(|toleration| tolerates(toleration, cordon));
+        && items(&spec["tolerations"]).iter().any(|toleration| tolerates(toleration, cordon));
     let is_critical = spec["priority"].as_i64() >= Some(SYSTEM_CRITICAL_PRIORITY);
     let group = match (is_daemon_set_pod(pod) || has_returned, is_critical) {
         (false, false) => PodGroup::Workload,

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use api_machinery::json::items;
 use api_machinery::{Gvr, LabelSelector, Object, Quantity, Status};
 use api_scheduling::OwnerSelectors;
 use serde_json::Value;
@@ -128,10 +129,6 @@ pub(crate) async fn local_volumes(context: &CloudContext) -> Result<BTreeMap<Str
 }
 
 pub(crate) async fn volumes_with_data(context: &CloudContext) -> Result<Vec<LocalVolume>, Status> {
-    fn items(list: &Value) -> impl Iterator<Item = &Value> {
-        list.as_array().into_iter().flatten()
-    }
-
     let mut volumes = Vec::new();
     for volume in context.api.list(&PERSISTENT_VOLUMES, ListOptions::default()).await?.items {
         tokio::task::consume_budget().await;
@@ -146,13 +143,14 @@ pub(crate) async fn volumes_with_data(context: &CloudContext) -> Result<Vec<Loca
         }
 
         let mut nodes = Vec::new();
-        let terms = items(&spec["nodeAffinity"]["required"]["nodeSelectorTerms"]);
-        for rule in terms.flat_map(|term| items(&term["matchExpressions"]).chain(items(&term["matchFields"])))
+        let terms = items(&spec["nodeAffinity"]["required"]["nodeSelectorTerms"]).iter();
+        for rule in
+            terms.flat_map(|term| items(&term["matchExpressions"]).iter().chain(items(&term["matchFields"])))
         {
             if rule["operator"] == "In"
                 && (rule["key"] == "kubernetes.io/hostname" || rule["key"] == "metadata.name")
             {
-                nodes.extend(items(&rule["values"]).filter_map(Value::as_str).map(str::to_owned));
+                nodes.extend(items(&rule["values"]).iter().filter_map(Value::as_str).map(str::to_owned));
             }
         }
 

@@ -11,11 +11,12 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use api_machinery::json::{items, text};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use super::HOST_ADDRESS;
-use crate::support::{Objects, Process, items, schemaless_crd, text};
+use crate::support::{Objects, Process, schemaless_crd};
 
 const GROUP: &str = "infrastructure.cluster.x-k8s.io";
 

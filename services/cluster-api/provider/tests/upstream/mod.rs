@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use api_machinery::json::{items, text};
 use base_net::pki::{Ca, CertificateProfile};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -20,8 +21,8 @@ use serde_json::{Value, json};
 
 use self::machines::MachineProvider;
 use crate::support::{
-    ORGANIZATION, Objects, Process, condition, developer_token, eventually, items, parse_documents, render,
-    start_controller, text,
+    ORGANIZATION, Objects, Process, condition, developer_token, eventually, parse_documents, render,
+    start_controller,
 };
 
 /// The address of the fleet and of the webhooks, on the machines' bridge.

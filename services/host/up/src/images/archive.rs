@@ -12,6 +12,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Component, Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
+use api_machinery::json::{items, text};
 use flate2::read::MultiGzDecoder;
 use node_runtime::images::architecture;
 use serde_json::{Value, json};
@@ -282,14 +283,6 @@ fn clean(path: &Path) -> PathBuf {
         }
     }
     cleaned
-}
-
-fn text(value: &Value) -> &str {
-    value.as_str().unwrap_or_default()
-}
-
-fn items(value: &Value) -> &[Value] {
-    value.as_array().map_or(&[], Vec::as_slice)
 }
 
 #[cfg(test)]

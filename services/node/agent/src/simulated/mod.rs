@@ -158,7 +158,3 @@ async fn create_if_missing(api: &Api<DynamicObject>, object: Value) -> kube::Res
         result => result.map(drop),
     }
 }
-
-fn items(list: &Value) -> &[Value] {
-    list.as_array().map(Vec::as_slice).unwrap_or_default()
-}

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use api_machinery::json::items;
 use base_clock::{rfc3339, rfc3339_micro};
 use jiff::Timestamp;
 use k8s_openapi::api::coordination::v1::Lease;
@@ -13,7 +14,7 @@ use node_runtime::images::architecture;
 use serde_json::{Value, json};
 use tracing::warn;
 
-use super::{LABEL, NOTICE, SimulatedNode, api, create_if_missing, items};
+use super::{LABEL, NOTICE, SimulatedNode, api, create_if_missing};
 
 /// These are the kubelet's defaults.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);

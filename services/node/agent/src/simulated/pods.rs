@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use api_machinery::json::items;
 use api_simulation::PodAction;
 use base_clock::rfc3339;
 use jiff::Timestamp;
@@ -14,7 +15,7 @@ use node_network::Subnet;
 use serde_json::{Value, json};
 use tracing::warn;
 
-use super::{NOTICE, ObjectCache, RETRY_DELAY, SimulatedNode, api, create_if_missing, items};
+use super::{NOTICE, ObjectCache, RETRY_DELAY, SimulatedNode, api, create_if_missing};
 
 /// The reason for which the containers of a pod with a persistent volume wait.
 const NEEDS_REAL_NODE: &str = "VolumeNeedsRealNode";

@@ -5,6 +5,7 @@
 //! Not here: upstream's configuration files, which hold defaults for all namespaces.
 
 use api_helpers::{PodView, QosClass};
+use api_machinery::json::text;
 use api_machinery::{Document, Gvr, Status};
 use serde_json::{Value, json};
 
@@ -120,10 +121,6 @@ pub(super) fn check_tolerations(
     Err(attributes.forbidden(
         "pod tolerations (possibly merged with namespace default tolerations) conflict with its namespace whitelist",
     ))
-}
-
-fn text(value: &Value) -> &str {
-    value.as_str().unwrap_or_default()
 }
 
 /// Returns true if `wider` tolerates every taint that `other` does, for at least as long.

@@ -4,6 +4,7 @@
 
 use std::collections::HashMap;
 
+use api_machinery::json::string_map;
 use api_machinery::{Gvr, Quantity};
 use base_clock::Timestamp;
 use jiff::SignedDuration;
@@ -16,7 +17,7 @@ use super::ApiResponse;
 use super::replicas::{PodSample, PodTarget, ScaleTarget};
 use crate::cache::InformerCache;
 use crate::catalog::res;
-use crate::convert::{self, percent_encode};
+use crate::convert::percent_encode;
 
 /// Maximum length of another server's error message when it is copied into conditions and Events.
 const MAX_MESSAGE_CHARS: usize = 512;
@@ -240,9 +241,8 @@ impl<'a> MetricSpec<'a> {
     /// Returns the metric's own selector in query string syntax.
     fn selector(&self) -> String {
         let selector = &self.spec[self.field]["metric"]["selector"];
-        let labels = convert::string_map(&selector["matchLabels"])
-            .into_iter()
-            .map(|(key, value)| format!("{key}={value}"));
+        let labels =
+            string_map(&selector["matchLabels"]).into_iter().map(|(key, value)| format!("{key}={value}"));
         let expressions = selector["matchExpressions"].as_array().into_iter().flatten().map(|expression| {
             let key = expression["key"].as_str().unwrap_or_default();
             let values: Vec<&str> =

@@ -7,6 +7,7 @@
 //! `pkg/apis/apps/validation/validation.go`. For ReplicationController:
 //! `pkg/registry/core/replicationcontroller/strategy.go`.
 
+use api_machinery::json::string_map;
 use api_machinery::{Document, FieldPath};
 use serde_json::{Value, json};
 
@@ -229,11 +230,6 @@ fn validate_collision_count(new: &Document, old: &Document, errors: &mut ErrorLi
     if old_count.is_set() && (!new_count.is_set() || new_count.number() < old_count.number()) {
         errors.push(new_count.invalid_number("cannot be decremented"));
     }
-}
-
-fn string_map(value: &Value) -> std::collections::BTreeMap<String, String> {
-    let members = value.as_object().into_iter().flatten();
-    members.filter_map(|(key, value)| Some((key.clone(), value.as_str()?.to_owned()))).collect()
 }
 
 // ---- ReplicaSet, ReplicationController ----

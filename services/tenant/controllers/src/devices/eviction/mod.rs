@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use api_kinds::FeatureGate;
 use api_machinery::Object;
+use api_machinery::json::{items, text};
 use api_reconcile::{EventText, ReconcileAction, ReconcilePlan};
 use base_clock::rfc3339;
 use serde_json::{Value, json};
@@ -141,14 +142,14 @@ impl DeviceTaintEviction {
     /// Updates the index for one slice. Returns true if the slice's pool has taints afterward.
     fn index_slice(&mut self, slice: &Object, exists: bool) -> bool {
         let spec = slice.field("spec").unwrap_or_default();
-        let id = [&spec["driver"], &spec["pool"]["name"]].map(text);
+        let id = [&spec["driver"], &spec["pool"]["name"]].map(text).map(str::to_owned);
         let mut pool = self.slices.remove(&id).unwrap_or_default();
         pool.remove(&slice.header.name);
         if exists {
             let taints = items(&spec["devices"]).iter().flat_map(|device| {
                 let no_execute =
                     items(&device["taints"]).iter().filter(|taint| taint["effect"] == "NoExecute");
-                no_execute.map(|taint| (text(&device["name"]), taint.clone()))
+                no_execute.map(|taint| (text(&device["name"]).to_owned(), taint.clone()))
             });
             let generation = spec["pool"]["generation"].as_i64().unwrap_or(0);
             pool.insert(slice.header.name.clone(), SliceTaints { generation, taints: taints.collect() });
@@ -162,7 +163,7 @@ impl DeviceTaintEviction {
 
     /// Returns how long the taints of one allocated device are still tolerated. `None` means forever.
     fn seconds_left(&self, result: &Value, now: ClockReading) -> Option<u64> {
-        let pool = self.slices.get(&[&result["driver"], &result["pool"]].map(text));
+        let pool = self.slices.get(&[&result["driver"], &result["pool"]].map(text).map(str::to_owned));
         let slices = || pool.into_iter().flat_map(BTreeMap::values);
         let latest = slices().map(|slice| slice.generation).max();
         let published = slices()
@@ -228,11 +229,4 @@ fn tolerated_seconds(result: &Value, taint: &Value, now: ClockReading) -> Option
     let elapsed = u64::try_from(convert::seconds_between(since, now.wall)).unwrap_or(0);
     let tolerated = taints::toleration_seconds(items(&result["tolerations"]), std::slice::from_ref(taint))?;
     Some(tolerated.saturating_sub(elapsed))
-}
-
-fn text(value: &Value) -> String {
-    value.as_str().unwrap_or_default().to_owned()
-}
-fn items(value: &Value) -> &[Value] {
-    value.as_array().map_or(&[], Vec::as_slice)
 }

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeSet;
 
+use api_machinery::json::{items, text};
 use api_machinery::{Object, steps};
 use api_reconcile::ReconcilePlan;
 use serde_json::{Value, json};
 
-use super::{array_field, items, running_users, text, tolerated_seconds};
+use super::{array_field, running_users, tolerated_seconds};
 use crate::cache::InformerCache;
 use crate::catalog::res;
 use crate::controller::{ClockReading, ObjectKey};
@@ -32,7 +33,7 @@ struct RuleImpact {
 impl TaintRule {
     pub fn new(rule: &Object) -> TaintRule {
         let mut taint = rule.field("spec.taint").unwrap_or_default();
-        let effect = text(&taint["effect"]);
+        let effect = text(&taint["effect"]).to_owned();
         taint["effect"] = json!("NoExecute");
         TaintRule {
             selector: rule.field("spec.deviceSelector").unwrap_or_default(),

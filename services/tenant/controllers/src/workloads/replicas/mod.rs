@@ -8,6 +8,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use api_machinery::json::string_map;
 use api_machinery::{Document, LabelSelector, Object, Status};
 use api_reconcile::ReconcilePlan;
 use serde_json::{Value, json};
@@ -131,7 +132,7 @@ impl Controller for ReplicaSetController {
 
 fn status(set: &Document, active: &[WorkloadPod<'_>], now: ClockReading, plan: &mut ReconcilePlan) -> Value {
     let min_ready = set.get_i64("spec.minReadySeconds").unwrap_or(0);
-    let labels = set.get("spec.template.metadata.labels").map(convert::string_map).unwrap_or_default();
+    let labels = set.get("spec.template.metadata.labels").map(string_map).unwrap_or_default();
     let all_labels = LabelSelector::from_map(&labels);
     let mut ready = 0;
     let mut available = 0;
