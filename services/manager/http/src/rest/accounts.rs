@@ -13,7 +13,7 @@ use fleet_model::accounts::{
     AccountSecurity, ConfirmPasswordReset, ConfirmationCode, CreateEmailLink, CreateTotp, DisableTotp,
     EmailLinkReceipt, SessionSummary, TotpKey, TotpRecoveryCodes,
 };
-use fleet_model::{EmailAddress, Page, Problem, SecretString, Session, User};
+use fleet_model::{EmailAddress, Page, SecretString, Session, User};
 use manager_core::CoreState;
 use manager_core::changefeed::announce_access_change;
 use manager_core::problem::ApiError;
@@ -39,7 +39,7 @@ fn link_response(email: EmailAddress) -> LinkResponse {
 #[utoipa::path(post, path = "/api/v1/password-resets", request_body = CreateEmailLink,
     operation_id = "create_password_reset", tag = "accounts",
     responses((status = 202, body = EmailLinkReceipt, description = "A link was sent if the address has an account."),
-        (status = 403, body = Problem, description = "The fleet sends no email.")))]
+        (status = 403, description = "The fleet sends no email.")))]
 pub(super) async fn start_reset(
     state: State<Arc<CoreState>>,
     client: SignInClient,
@@ -61,8 +61,8 @@ pub(super) async fn start_reset(
     responses((status = 201, body = Session, description = "The password is set, and all other sessions are ended. \
              If the address was not verified, or the link is an operator's recovery, the account's second factor, API \
              tokens and kubeconfigs are ended too."),
-        (status = 401, body = Problem, description = "The account's second factor is required."),
-        (status = 404, body = Problem)))]
+        (status = 401, description = "The account's second factor is required."),
+        (status = 404, description = "The code is wrong, used or expired.")))]
 pub(super) async fn confirm_reset(
     state: State<Arc<IdentityState>>,
     client: SignInClient,
@@ -125,7 +125,8 @@ async fn require_password(
 }
 
 #[utoipa::path(get, path = "/api/v1/session/security", operation_id = "get_account_security", tag = "accounts",
-    responses((status = 200, body = AccountSecurity), (status = 403, body = Problem)))]
+    responses((status = 200, body = AccountSecurity),
+        (status = 403, description = "The caller used an API token, which has no account.")))]
 pub(super) async fn security(
     state: State<Arc<CoreState>>,
     caller: Caller,
@@ -151,7 +152,8 @@ pub(super) async fn start_verification(
 
 #[utoipa::path(post, path = "/api/v1/session/email-verification/confirm", request_body = ConfirmationCode,
     operation_id = "confirm_email_verification", tag = "accounts",
-    responses((status = 200, body = AccountSecurity), (status = 404, body = Problem)))]
+    responses((status = 200, body = AccountSecurity),
+        (status = 404, description = "The code is wrong, used or expired.")))]
 pub(super) async fn confirm_verification(
     state: State<Arc<CoreState>>,
     caller: Caller,
@@ -170,7 +172,7 @@ pub(super) async fn confirm_verification(
 #[utoipa::path(post, path = "/api/v1/session/totp", request_body = CreateTotp, operation_id = "create_totp",
     tag = "accounts",
     responses((status = 201, body = TotpKey, description = "The key has no effect until a code is confirmed."),
-        (status = 409, body = Problem, description = "A second factor is enabled, or the address must be verified first.")))]
+        (status = 409, description = "A second factor is enabled, or the address must be verified first.")))]
 pub(super) async fn create_totp(
     state: State<Arc<IdentityState>>,
     client: SignInClient,
@@ -191,7 +193,7 @@ pub(super) async fn create_totp(
 #[utoipa::path(post, path = "/api/v1/session/totp/confirm", request_body = ConfirmationCode,
     operation_id = "confirm_totp", tag = "accounts",
     responses((status = 200, body = TotpRecoveryCodes, description = "Signing in now requires a code."),
-        (status = 404, body = Problem), (status = 409, body = Problem)))]
+        (status = 404, description = "No key is waiting for confirmation.")))]
 pub(super) async fn confirm_totp(
     state: State<Arc<CoreState>>,
     caller: Caller,
@@ -225,7 +227,8 @@ pub(super) async fn disable_totp(
 }
 
 #[utoipa::path(get, path = "/api/v1/session/sessions", operation_id = "list_sessions", tag = "accounts",
-    responses((status = 200, body = Page<SessionSummary>), (status = 403, body = Problem)))]
+    responses((status = 200, body = Page<SessionSummary>),
+        (status = 403, description = "The caller used an API token, which has no account.")))]
 pub(super) async fn list_sessions(
     state: State<Arc<CoreState>>,
     caller: Caller,

@@ -8,11 +8,11 @@ use axum::Json;
 use axum::extract::{Query, State};
 use axum::http::Uri;
 use base_ids::OrgId;
+use fleet_model::Page;
 use fleet_model::audit::{
     AuditPosition, AuditSink, AuditSinkStatus, ClusterAuditFilter, ClusterAuditPage, ControlPlaneLogEntry,
     ControlPlaneLogFilter, ManagementAuditEvent, ManagementAuditFilter, SearchAudit,
 };
-use fleet_model::{Page, Problem};
 use manager_core::CoreState;
 use manager_core::problem::ApiError;
 use manager_events::audit_sinks;
@@ -116,7 +116,7 @@ pub(super) async fn get_sink(
     params(("organization" = String, Path), ("cluster" = String, Path)),
     request_body(content = AuditSink, content_type = "application/merge-patch+json"),
     responses((status = 200, description = "The sink, without its secret.", body = AuditSink),
-        (status = 422, description = "A bucket has no credentials, or its URL has unsupported characters.", body = Problem)))]
+        (status = 422, description = "A bucket has no credentials, or its URL has unsupported characters.")))]
 pub(super) async fn update_sink(
     state: State<Arc<LifecycleState>>,
     ctx: ClusterContext,

@@ -11,7 +11,7 @@ use base_ids::ClusterId;
 use fleet_model::backup::{
     BackupVerification, CreateFork, Fork, RestorePoint, RestorePoints, RestoreTarget, RestoreWindow,
 };
-use fleet_model::{Cluster, CreateCluster, Problem};
+use fleet_model::{Cluster, CreateCluster};
 use fleet_rpc::{BackupPoint, BackupWindow, ListRestorePointsRequest, VerifyRestorePointRequest};
 use manager_core::problem::ApiError;
 use manager_db::ForkOrigin;
@@ -29,7 +29,7 @@ use super::{ApiResult, clusters};
 
 #[utoipa::path(get, path = "/api/v1/organizations/{organization}/clusters/{cluster}/restore-points", operation_id = "list_restore_points",
     params(("organization" = String, Path), ("cluster" = String, Path)),
-    responses((status = 200, body = RestorePoints), (status = 409, body = Problem)))]
+    responses((status = 200, body = RestorePoints)))]
 pub(super) async fn points(
     state: State<Arc<LifecycleState>>,
     ctx: ClusterContext,
@@ -60,7 +60,7 @@ pub(super) async fn points(
     params(("organization" = String, Path), ("cluster" = String, Path),
         ("point" = String, Path, description = "`latest`, a revision, or an RFC 3339 time")),
     responses((status = 200, body = RestorePoint),
-        (status = 409, description = "The backup does not contain this point, or cannot be read.", body = Problem)))]
+        (status = 409, description = "The backup does not contain this point, or cannot be read.")))]
 pub(super) async fn point(
     state: State<Arc<LifecycleState>>,
     ctx: ClusterContext,
@@ -75,7 +75,7 @@ pub(super) async fn point(
     responses((status = 201, description = "The new cluster is ready. If creation takes longer than 10 s, its state is `creating` and \
      `operation` identifies the running operation.", body = Fork,
             headers(("Roadstead-Operation" = String, description = "ID of the operation that creates the cluster"))),
-        (status = 409, description = "The name is already in use, the source is quarantined, or the backup does not contain this point or cannot be read.", body = Problem)))]
+        (status = 409, description = "The name is already in use, the source is quarantined, or the backup does not contain this point or cannot be read.")))]
 pub(super) async fn fork(
     state: State<Arc<LifecycleState>>,
     ctx: OrganizationContext,

@@ -9,7 +9,7 @@ use axum::response::{IntoResponse, Response};
 use base_ids::{OrgId, Slug};
 use fleet_model::billing::{BillingStatement, ClusterAvailability, CostEstimate, CreateEstimate, PriceList};
 use fleet_model::plan::{BillingPlan, OrganizationQuota, Subscription, UpdateBillingPlan};
-use fleet_model::{Page, Problem, merge_patch};
+use fleet_model::{Page, merge_patch};
 use manager_billing::statement::{self, BillingPeriod};
 use manager_billing::subscriptions::{self, RequestKind};
 use manager_billing::{BillingState, plans};
@@ -67,7 +67,7 @@ pub(super) async fn list_plans(
 }
 
 #[utoipa::path(post, path = "/api/v1/fleet/plans", operation_id = "create_plan", request_body = BillingPlan,
-    responses((status = 201, body = BillingPlan), (status = 409, body = Problem)))]
+    responses((status = 201, body = BillingPlan)))]
 pub(super) async fn create_plan(
     state: State<Arc<BillingState>>,
     new_id: NewId,
@@ -93,7 +93,7 @@ pub(super) async fn get_plan(
 #[utoipa::path(patch, path = "/api/v1/fleet/plans/{name}", operation_id = "update_plan", params(("name" = String, Path)),
     request_body(content = UpdateBillingPlan, content_type = "application/merge-patch+json"),
     responses((status = 200, description = "The limits apply to every organization with this plan. A lower limit deletes no cluster, machine or load balancer. In the plan `sign-up`, null selects the built-in value.", body = BillingPlan),
-        (status = 409, description = "The plan `unlimited` cannot be changed.", body = Problem)))]
+        (status = 409, description = "The plan `unlimited` cannot be changed.")))]
 pub(super) async fn update_plan(
     state: State<Arc<BillingState>>,
     Path(name): Path<String>,
@@ -104,7 +104,7 @@ pub(super) async fn update_plan(
 
 #[utoipa::path(delete, path = "/api/v1/fleet/plans/{name}", operation_id = "delete_plan", params(("name" = String, Path)),
     responses((status = 204, description = "The plan is deleted. The plan `sign-up` returns to its built-in limits."),
-        (status = 409, description = "An organization has this plan, or it is the plan `unlimited`.", body = Problem)))]
+        (status = 409, description = "An organization has this plan, or it is the plan `unlimited`.")))]
 pub(super) async fn delete_plan(
     state: State<Arc<BillingState>>,
     Path(name): Path<String>,
@@ -143,7 +143,7 @@ pub(super) async fn get_subscription(
     params(("organization" = String, Path)),
     request_body(content = Subscription, content_type = "application/merge-patch+json"),
     responses((status = 200, description = "The change is saved. It reaches the organization's clusters within seconds.", body = Subscription),
-        (status = 409, description = "The plan does not exist.", body = Problem)))]
+        (status = 409, description = "The plan does not exist.")))]
 pub(super) async fn update_subscription(
     state: State<Arc<BillingState>>,
     ctx: OrganizationContext,
@@ -216,7 +216,7 @@ async fn read_statement(
 #[utoipa::path(get, path = "/api/v1/organizations/{organization}/statements/{month}", operation_id = "get_statement",
     params(("organization" = String, Path), ("month" = String, Path, description = "A month in UTC, such as 2026-12"), StatementQuery),
     responses((status = 200, body = BillingStatement),
-        (status = 409, description = "The hourly statement is too long. Request one day at a time.", body = Problem)))]
+        (status = 409, description = "The hourly statement is too long. Request one day at a time.")))]
 pub(super) async fn get_statement(
     state: State<Arc<LifecycleState>>,
     ctx: OrganizationContext,
@@ -229,7 +229,7 @@ pub(super) async fn get_statement(
 #[utoipa::path(get, path = "/api/v1/organizations/{organization}/statements/{month}/csv", operation_id = "export_statement",
     params(("organization" = String, Path), ("month" = String, Path, description = "A month in UTC, such as 2026-12"), StatementQuery),
     responses((status = 200, description = "The statement's lines as CSV, with a header.", body = String, content_type = "text/csv"),
-        (status = 409, description = "The hourly statement is too long. Request one day at a time.", body = Problem)))]
+        (status = 409, description = "The hourly statement is too long. Request one day at a time.")))]
 pub(super) async fn export_statement(
     state: State<Arc<LifecycleState>>,
     ctx: OrganizationContext,

@@ -6,13 +6,13 @@ use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use base_ids::Slug;
+use fleet_model::Page;
 use fleet_model::agent_release::{AgentRelease, ClusterAgentUpdate};
 use fleet_model::cloud::{
     CloudAccount, CloudAccountCheck, CloudAccountSetup, CloudOrphanDeletion, CloudProviderAccess, CloudSweep,
     CreateCloudAccount, CreateCloudProviderAccess, DeleteCloudOrphans, UpdateCloudAccount,
     UpdateCloudProviderAccess,
 };
-use fleet_model::{Page, Problem};
 use manager_core::problem::ApiError;
 use manager_core::provider_rules::StoredAccess;
 use manager_core::{CoreState, documents};
@@ -59,8 +59,8 @@ pub(super) async fn list_accounts(
 #[utoipa::path(post, path = "/api/v1/organizations/{organization}/cloud-accounts", operation_id = "create_cloud_account",
     params(("organization" = String, Path)), request_body = CreateCloudAccount,
     responses((status = 201, body = CloudAccount),
-        (status = 409, description = "The account exists, or the organization has resources at the provider.", body = Problem),
-        (status = 422, description = "The account has failed its check. `errors` lists the missing permissions.", body = Problem)))]
+        (status = 409, description = "The account exists, or the organization has resources at the provider."),
+        (status = 422, description = "The account has failed its check. `errors` lists the missing permissions.")))]
 pub(super) async fn create_account(
     state: State<Arc<LifecycleState>>,
     ctx: OrganizationContext,
@@ -103,8 +103,8 @@ pub(super) async fn get_account(
     params(("organization" = String, Path), ("name" = String, Path)),
     request_body(content = UpdateCloudAccount, content_type = "application/merge-patch+json"),
     responses((status = 200, body = CloudAccount),
-        (status = 409, description = "The organization has resources that the change would strand.", body = Problem),
-        (status = 422, description = "The account has failed its check. `errors` lists the missing permissions.", body = Problem)))]
+        (status = 409, description = "The organization has resources that the change would strand."),
+        (status = 422, description = "The account has failed its check. `errors` lists the missing permissions.")))]
 pub(super) async fn update_account(
     state: State<Arc<LifecycleState>>,
     ctx: OrganizationContext,
@@ -133,7 +133,7 @@ pub(super) async fn update_account(
 #[utoipa::path(delete, path = "/api/v1/organizations/{organization}/cloud-accounts/{name}", operation_id = "delete_cloud_account",
     params(("organization" = String, Path), ("name" = String, Path)),
     responses((status = 204, description = "New resources are created in the operator's account again."),
-        (status = 409, description = "The organization has resources in the account.", body = Problem)))]
+        (status = 409, description = "The organization has resources in the account.")))]
 pub(super) async fn delete_account(
     state: State<Arc<LifecycleState>>,
     ctx: OrganizationContext,
@@ -226,7 +226,7 @@ pub(super) async fn list_orphans(state: State<Arc<OperationsState>>) -> ApiResul
 #[utoipa::path(post, path = "/api/v1/fleet/cloud-orphans/deletions", operation_id = "delete_cloud_orphans",
     request_body = DeleteCloudOrphans,
     responses((status = 200, description = "The outcome for each resource, in one page.", body = Page<CloudOrphanDeletion>),
-        (status = 409, description = "The fleet is being recovered, or a cell is unreachable.", body = Problem)))]
+        (status = 409, description = "The fleet is being recovered, or a cell is unreachable.")))]
 pub(super) async fn delete_orphans(
     state: State<Arc<OperationsState>>,
     JsonBody(request): JsonBody<DeleteCloudOrphans>,
@@ -250,7 +250,7 @@ pub(super) async fn get_release(state: State<Arc<OperationsState>>) -> ApiResult
 #[utoipa::path(patch, path = "/api/v1/fleet/agent-release", operation_id = "update_agent_release",
     request_body(content = AgentRelease, content_type = "application/merge-patch+json"),
     responses((status = 200, description = "Nodes update themselves in their cluster's maintenance window.", body = AgentRelease),
-        (status = 422, description = "The release is incomplete, or its signature is wrong.", body = Problem)))]
+        (status = 422, description = "The release is incomplete, or its signature is wrong.")))]
 pub(super) async fn update_release(
     state: State<Arc<OperationsState>>,
     JsonBody(patch): JsonBody<Value>,

@@ -8,7 +8,7 @@ use axum::http::{HeaderMap, StatusCode, Uri};
 use base_ids::{OperationId, Slug};
 use fleet_model::backup::{CreateFork, RestoreTarget};
 use fleet_model::cluster_upgrade::{KubernetesVersion, RollBackCluster, UpgradeCluster, UpgradeReport};
-use fleet_model::{Cluster, ClusterState, Operation, OperationKind, Problem};
+use fleet_model::{Cluster, ClusterState, Operation, OperationKind};
 use manager_core::CoreState;
 use manager_core::problem::ApiError;
 use manager_db::ClusterRow;
@@ -37,8 +37,8 @@ pub(super) struct PreflightParams {
     description = "Reports the APIs in use that the version removes or deprecates, and the nodes whose kubelet has another \
      version. It wakes a cluster that has hibernated by itself.",
     params(("organization" = String, Path), ("cluster" = String, Path), PreflightParams),
-    responses((status = 200, body = UpgradeReport), (status = 400, body = Problem), (status = 503, body = Problem),
-        (status = 409, description = "The cluster is hibernated, or is being created or deleted.", body = Problem)))]
+    responses((status = 200, body = UpgradeReport),
+        (status = 409, description = "The cluster is hibernated, or is being created or deleted.")))]
 pub(super) async fn preflight(
     state: State<Arc<LifecycleState>>,
     ctx: ClusterContext,
@@ -56,7 +56,7 @@ pub(super) async fn preflight(
     description = "Upgrades the cluster by one minor version, without interrupting it. The maintenance window does not apply.",
     request_body = Option<UpgradeCluster>, params(("organization" = String, Path), ("cluster" = String, Path)),
     responses((status = 202, body = Operation),
-        (status = 409, description = "The version is not the next one, the pre-flight check failed, or another operation is running.", body = Problem)))]
+        (status = 409, description = "The version is not the next one, the pre-flight check failed, or another operation is running.")))]
 pub(super) async fn upgrade(
     state: State<Arc<LifecycleState>>,
     ctx: ClusterContext,
@@ -114,7 +114,7 @@ async fn fork_for_rehearsal(
     description = "Returns to the version before the last upgrade. The cluster keeps its objects.",
     request_body = Option<RollBackCluster>, params(("organization" = String, Path), ("cluster" = String, Path)),
     responses((status = 202, body = Operation),
-        (status = 409, description = "There is no upgrade to roll back, the pre-flight check failed, or another operation is running.", body = Problem)))]
+        (status = 409, description = "There is no upgrade to roll back, the pre-flight check failed, or another operation is running.")))]
 pub(super) async fn roll_back(
     state: State<Arc<LifecycleState>>,
     ctx: ClusterContext,
@@ -138,7 +138,7 @@ pub(super) async fn roll_back(
     description = "Makes the last upgrade permanent, so that it can no longer be rolled back.",
     params(("organization" = String, Path), ("cluster" = String, Path)),
     responses((status = 200, body = Cluster),
-        (status = 409, description = "There is no upgrade to finalize.", body = Problem)))]
+        (status = 409, description = "There is no upgrade to finalize.")))]
 pub(super) async fn finalize(
     state: State<Arc<LifecycleState>>,
     ctx: ClusterContext,

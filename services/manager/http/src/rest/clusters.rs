@@ -9,7 +9,7 @@ use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query, State};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use base_ids::{ClusterId, OperationId};
-use fleet_model::{Cluster, CreateCluster, Operation, Page, Problem, Role, UpdateCluster};
+use fleet_model::{Cluster, CreateCluster, Operation, Page, Role, UpdateCluster};
 use manager_core::problem::ApiError;
 use manager_db::ForkOrigin;
 use manager_identity::cluster_access;
@@ -29,8 +29,7 @@ const OPERATION_HEADER: HeaderName = HeaderName::from_static("roadstead-operatio
 
 #[utoipa::path(get, path = "/api/v1/organizations/{organization}/clusters", operation_id = "list_clusters",
     params(("organization" = String, Path), ListFilter, PageQuery),
-    responses((status = 200, body = Page<Cluster>), (status = 400, body = Problem), (status = 401, body = Problem),
-        (status = 404, body = Problem)))]
+    responses((status = 200, body = Page<Cluster>)))]
 pub(super) async fn list(
     state: State<Arc<LifecycleState>>,
     ctx: OrganizationContext,
@@ -55,10 +54,7 @@ pub(super) async fn list(
     params(("organization" = String, Path)),
     responses((status = 201, description = "The cluster is ready. If creation takes longer than 10 s, its state is `creating` and `operation` \
      identifies the running operation.", body = Cluster,
-            headers(("Roadstead-Operation" = String, description = "ID of the operation that creates the cluster"))),
-        (status = 400, body = Problem), (status = 401, body = Problem), (status = 403, body = Problem),
-        (status = 404, body = Problem), (status = 409, body = Problem), (status = 413, body = Problem),
-        (status = 415, body = Problem), (status = 422, body = Problem), (status = 503, body = Problem)))]
+            headers(("Roadstead-Operation" = String, description = "ID of the operation that creates the cluster")))))]
 pub(super) async fn create(
     state: State<Arc<LifecycleState>>,
     ctx: OrganizationContext,
@@ -105,7 +101,7 @@ pub(super) async fn create_from(
 
 #[utoipa::path(get, path = "/api/v1/organizations/{organization}/clusters/{cluster}", operation_id = "get_cluster",
     params(("organization" = String, Path), ("cluster" = String, Path)),
-    responses((status = 200, body = Cluster), (status = 401, body = Problem), (status = 404, body = Problem)))]
+    responses((status = 200, body = Cluster)))]
 pub(super) async fn get(state: State<Arc<LifecycleState>>, ctx: ClusterContext) -> ApiResult<Json<Cluster>> {
     Ok(Json(observe::with_status(&state, ctx.cluster)))
 }
@@ -113,9 +109,7 @@ pub(super) async fn get(state: State<Arc<LifecycleState>>, ctx: ClusterContext) 
 #[utoipa::path(patch, path = "/api/v1/organizations/{organization}/clusters/{cluster}", operation_id = "update_cluster",
     params(("organization" = String, Path), ("cluster" = String, Path)),
     request_body(content = UpdateCluster, content_type = "application/merge-patch+json"),
-    responses((status = 200, body = Cluster), (status = 400, body = Problem), (status = 401, body = Problem),
-        (status = 403, body = Problem), (status = 404, body = Problem), (status = 409, body = Problem),
-        (status = 413, body = Problem), (status = 415, body = Problem), (status = 503, body = Problem)))]
+    responses((status = 200, body = Cluster)))]
 pub(super) async fn update(
     state: State<Arc<LifecycleState>>,
     ctx: ClusterContext,
@@ -129,7 +123,7 @@ pub(super) async fn update(
 #[utoipa::path(post, path = "/api/v1/organizations/{organization}/clusters/{cluster}/release", operation_id = "release_cluster",
     params(("organization" = String, Path), ("cluster" = String, Path)),
     responses((status = 200, description = "The cluster's quarantine has ended. It moves back to shared cells unless its `isolation` is `dedicated`.", body = Cluster),
-        (status = 409, description = "The cluster is quarantined only because of its organization.", body = Problem)))]
+        (status = 409, description = "The cluster is quarantined only because of its organization.")))]
 pub(super) async fn release(
     state: State<Arc<LifecycleState>>,
     ctx: ClusterContext,
@@ -152,10 +146,7 @@ pub(super) struct DeleteQuery {
     responses((status = 202, description = "Deletion has started. The operation finishes once the cluster's machines and load balancers are \
      deleted. The cluster can be recovered until its retention period ends. A purge finishes with a receipt.", body = Operation,
             headers(("Roadstead-Operation" = String, description = "ID of the operation"))),
-        (status = 400, body = Problem), (status = 401, body = Problem), (status = 403, body = Problem),
-        (status = 404, body = Problem),
-        (status = 409, description = "The cluster has deletion protection.", body = Problem),
-        (status = 503, body = Problem)))]
+        (status = 409, description = "The cluster has deletion protection.")))]
 pub(super) async fn delete(
     state: State<Arc<LifecycleState>>,
     ctx: ClusterContext,

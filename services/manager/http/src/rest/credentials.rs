@@ -12,7 +12,7 @@ use base_clock::Timestamp;
 use fleet_model::access::ClusterAccessToken;
 use fleet_model::{
     AccessRepair, Cluster, ClusterState, CreateJoinToken, CreateKubeconfig, JoinToken, JoinTokenInfo,
-    Kubeconfig, Page, Problem,
+    Kubeconfig, Page,
 };
 use fleet_rpc::{
     CreateJoinTokenRequest, DeleteJoinTokenRequest, IssueCredentialRequest, ListJoinTokensRequest,
@@ -63,10 +63,7 @@ const TOKEN_CHECK_INTERVAL: Duration = Duration::from_millis(100);
      that token, or than an operator's grant.",
     request_body(content = Option<CreateKubeconfig>),
     params(("organization" = String, Path), ("cluster" = String, Path)),
-    responses((status = 200, body = Kubeconfig), (status = 400, body = Problem), (status = 401, body = Problem),
-        (status = 403, body = Problem), (status = 404, body = Problem), (status = 409, body = Problem),
-        (status = 413, body = Problem), (status = 415, body = Problem), (status = 422, body = Problem),
-        (status = 503, body = Problem)))]
+    responses((status = 200, body = Kubeconfig)))]
 pub(super) async fn kubeconfig(
     state: State<Arc<HttpState>>,
     ctx: ClusterContext,
@@ -170,10 +167,7 @@ pub(super) async fn issue_access_token(
     description = "Restores the cluster's default roles and bindings, which kubeconfigs, joining machines and \
      controllers need. The cluster's webhooks and admission policies cannot prevent this.",
     params(("organization" = String, Path), ("cluster" = String, Path)),
-    responses((status = 200, body = AccessRepair),
-        (status = 400, body = Problem), (status = 401, body = Problem), (status = 403, body = Problem),
-        (status = 404, body = Problem), (status = 409, body = Problem), (status = 413, body = Problem),
-        (status = 422, body = Problem), (status = 503, body = Problem)))]
+    responses((status = 200, body = AccessRepair)))]
 pub(super) async fn repair_access(
     state: State<Arc<LifecycleState>>,
     ctx: ClusterContext,
@@ -224,8 +218,7 @@ pub(super) fn seconds_until(now: Timestamp, end: Timestamp) -> u32 {
 
 #[utoipa::path(get, path = "/api/v1/organizations/{organization}/clusters/{cluster}/join-tokens", operation_id = "list_join_tokens",
     params(("organization" = String, Path), ("cluster" = String, Path), PageQuery),
-    responses((status = 200, body = Page<JoinTokenInfo>), (status = 400, body = Problem), (status = 401, body = Problem),
-        (status = 403, body = Problem), (status = 404, body = Problem), (status = 503, body = Problem)))]
+    responses((status = 200, body = Page<JoinTokenInfo>)))]
 pub(super) async fn list(
     state: State<Arc<LifecycleState>>,
     ctx: ClusterContext,
@@ -257,10 +250,7 @@ pub(super) async fn list(
 #[utoipa::path(post, path = "/api/v1/organizations/{organization}/clusters/{cluster}/join-tokens", operation_id = "create_join_token",
     request_body = CreateJoinToken,
     params(("organization" = String, Path), ("cluster" = String, Path)),
-    responses((status = 201, body = JoinToken), (status = 400, body = Problem), (status = 401, body = Problem),
-        (status = 403, body = Problem), (status = 404, body = Problem), (status = 409, body = Problem),
-        (status = 413, body = Problem), (status = 415, body = Problem), (status = 422, body = Problem),
-        (status = 503, body = Problem)))]
+    responses((status = 201, body = JoinToken)))]
 pub(super) async fn create(
     state: State<Arc<OperationsState>>,
     ctx: ClusterContext,
@@ -361,8 +351,7 @@ pub(super) async fn create(
 
 #[utoipa::path(delete, path = "/api/v1/organizations/{organization}/clusters/{cluster}/join-tokens/{token}", operation_id = "delete_join_token",
     params(("organization" = String, Path), ("cluster" = String, Path), ("token" = String, Path)),
-    responses((status = 204), (status = 401, body = Problem), (status = 403, body = Problem),
-        (status = 404, body = Problem), (status = 503, body = Problem)))]
+    responses((status = 204)))]
 pub(super) async fn delete(
     state: State<Arc<LifecycleState>>,
     ctx: ClusterContext,

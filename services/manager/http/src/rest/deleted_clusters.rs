@@ -9,7 +9,7 @@ use axum::Json;
 use axum::extract::rejection::QueryRejection;
 use axum::extract::{Path, Query, State};
 use axum::http::{HeaderMap, StatusCode};
-use fleet_model::{Cluster, ClusterState, Operation, Page, Problem, RecoverCluster};
+use fleet_model::{Cluster, ClusterState, Operation, Page, RecoverCluster};
 use manager_core::CoreState;
 use manager_core::problem::ApiError;
 use manager_db::ClusterRow;
@@ -37,9 +37,7 @@ pub(super) struct RecoverableQuery {
 #[utoipa::path(get, path = "/api/v1/organizations/{organization}/deleted-clusters", operation_id = "list_deleted_clusters",
     params(("organization" = String, Path), ListFilter, RecoverableQuery, PageQuery),
     responses((status = 200, description = "The clusters that are deleted but not purged yet. Those in the state `deleted` can be \
-     recovered.", body = Page<Cluster>),
-        (status = 400, body = Problem), (status = 401, body = Problem), (status = 403, body = Problem),
-        (status = 404, body = Problem)))]
+     recovered.", body = Page<Cluster>)))]
 pub(super) async fn list(
     state: State<Arc<LifecycleState>>,
     ctx: OrganizationContext,
@@ -78,11 +76,7 @@ async fn may_recover(state: &CoreState, ctx: &OrganizationContext, cluster: &Clu
     responses((status = 200, description = "The cluster is back, with the same ID, CA and data. Its machines and load balancers are \
      being created again.", body = Cluster),
         (status = 202, description = "The change is saved but has not reached all of the cluster's cells yet. It is retried automatically.", body = Cluster),
-        (status = 400, body = Problem), (status = 401, body = Problem), (status = 403, body = Problem),
-        (status = 404, body = Problem),
-        (status = 409, description = "The name is in use, or the cluster is being purged.", body = Problem),
-        (status = 413, body = Problem), (status = 415, body = Problem), (status = 422, body = Problem),
-        (status = 503, body = Problem)))]
+        (status = 409, description = "The name is in use, or the cluster is being purged.")))]
 pub(super) async fn recover(
     state: State<Arc<LifecycleState>>,
     ctx: OrganizationContext,
@@ -106,9 +100,7 @@ pub(super) async fn recover(
 #[utoipa::path(delete, path = "/api/v1/organizations/{organization}/deleted-clusters/{id}", operation_id = "purge_deleted_cluster",
     params(("organization" = String, Path), ("id" = String, Path, description = "ID of the deleted cluster")),
     responses((status = 202, description = "The purge has started. The operation finishes with a receipt.", body = Operation,
-            headers(("Roadstead-Operation" = String, description = "ID of the operation"))),
-        (status = 401, body = Problem), (status = 403, body = Problem), (status = 404, body = Problem),
-        (status = 409, body = Problem), (status = 503, body = Problem)))]
+            headers(("Roadstead-Operation" = String, description = "ID of the operation")))))]
 pub(super) async fn purge(
     state: State<Arc<LifecycleState>>,
     ctx: OrganizationContext,

@@ -14,7 +14,7 @@ use axum::extract::State;
 use axum::http::Extensions;
 use axum::response::sse::{Event as Message, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
-use fleet_model::{DeletedResource, OrganizationEvent, Problem};
+use fleet_model::{DeletedResource, OrganizationEvent};
 use manager_core::problem::ApiError;
 use manager_db::DbError;
 use manager_identity::auth;
@@ -58,8 +58,7 @@ type QueuedMessage = (Message, Option<ResponseCharge>);
     responses((status = 200, description = "A stream of server-sent events. `event` is `cluster`, `nodepool`, `operation`, `deleted` or \
      `synced`. `data` is the object, or `{kind, id}` for `deleted`. The stream sends the current state, \
      then `synced`, then each change.",
-            content_type = "text/event-stream", body = String),
-        (status = 401, body = Problem), (status = 404, body = Problem), (status = 429, body = Problem)))]
+            content_type = "text/event-stream", body = String)))]
 pub(super) async fn watch(
     state: State<Arc<HttpState>>,
     ctx: OrganizationContext,

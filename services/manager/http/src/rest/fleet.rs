@@ -8,7 +8,7 @@ use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use fleet_model::replication::CellState;
 use fleet_model::status::FleetStatus;
-use fleet_model::{CellInfo, Page, Problem};
+use fleet_model::{CellInfo, Page};
 use manager_core::CoreState;
 use manager_core::problem::ApiError;
 use manager_db::CellRow;
@@ -19,7 +19,7 @@ use super::extract::{PageQuery, page};
 use crate::ApiState;
 
 #[utoipa::path(get, path = "/api/v1/cells", params(PageQuery), operation_id = "list_cells",
-    responses((status = 200, body = Page<CellInfo>), (status = 401, body = Problem), (status = 404, body = Problem)))]
+    responses((status = 200, body = Page<CellInfo>)))]
 pub(super) async fn cells(
     state: State<Arc<OperationsState>>,
     query: PageQuery,

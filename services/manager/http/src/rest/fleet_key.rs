@@ -5,7 +5,6 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
-use fleet_model::Problem;
 use fleet_model::fleet_key::{FleetKeyStatus, RetireFleetKeys, RotateFleetKey};
 use manager_lifecycle::LifecycleState;
 use manager_operations::fleet_key;
@@ -14,7 +13,7 @@ use super::ApiResult;
 use super::body::JsonBody;
 
 #[utoipa::path(get, path = "/api/v1/fleet/key", operation_id = "get_fleet_key", tag = "fleet",
-    responses((status = 200, body = FleetKeyStatus), (status = 404, body = Problem)))]
+    responses((status = 200, body = FleetKeyStatus)))]
 pub(super) async fn status(state: State<Arc<LifecycleState>>) -> ApiResult<Json<FleetKeyStatus>> {
     Ok(Json(fleet_key::status(&state).await?))
 }
@@ -22,8 +21,7 @@ pub(super) async fn status(state: State<Arc<LifecycleState>>) -> ApiResult<Json<
 #[utoipa::path(post, path = "/api/v1/fleet/key/rotate", request_body = RotateFleetKey, operation_id = "rotate_fleet_key",
     tag = "fleet",
     responses((status = 202, description = "The key is active. The managers move all stored data to it.", body = FleetKeyStatus),
-        (status = 404, body = Problem),
-        (status = 409, description = "The key is not new, or a manager does not have it.", body = Problem)))]
+        (status = 409, description = "The key is not new, or a manager does not have it.")))]
 pub(super) async fn rotate(
     state: State<Arc<LifecycleState>>,
     JsonBody(request): JsonBody<RotateFleetKey>,
@@ -36,8 +34,7 @@ pub(super) async fn rotate(
     tag = "fleet",
     responses((status = 200, description = "Nothing needs the old keys. Managers accept them until they are removed from \
      the key file.", body = FleetKeyStatus),
-        (status = 404, body = Problem),
-        (status = 409, description = "The old keys are still needed.", body = Problem), (status = 503, body = Problem)))]
+        (status = 409, description = "The old keys are still needed.")))]
 pub(super) async fn retire(
     state: State<Arc<LifecycleState>>,
     JsonBody(request): JsonBody<RetireFleetKeys>,

@@ -5,13 +5,13 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
+use fleet_model::Page;
 use fleet_model::enrollment::{
     CreateEnrollmentToken, EnrollmentToken, EnrollmentTokenInfo, FleetCa, MAX_TOKEN_LIFETIME_SECONDS,
     RotateFleetCa, check_host, check_zone,
 };
 use fleet_model::fleet::{FleetMember, FleetRole};
 use fleet_model::member_disk::ChooseDisk;
-use fleet_model::{Page, Problem};
 use manager_core::CoreState;
 use manager_core::problem::{ApiError, FieldErrors};
 use manager_db::DbError;
@@ -23,7 +23,7 @@ use super::body::JsonBody;
 use super::extract::{NewId, PageQuery, page};
 
 #[utoipa::path(get, path = "/api/v1/fleet/members", params(PageQuery), operation_id = "list_fleet_members",
-    tag = "fleet", responses((status = 200, body = Page<FleetMember>), (status = 404, body = Problem)))]
+    tag = "fleet", responses((status = 200, body = Page<FleetMember>)))]
 pub(super) async fn list(
     state: State<Arc<OperationsState>>,
     query: PageQuery,
@@ -41,8 +41,7 @@ pub(super) async fn list(
 #[utoipa::path(delete, path = "/api/v1/fleet/members/{member}", operation_id = "remove_fleet_member", tag = "fleet",
     params(("member" = String, Path, description = "ID of the member")),
     responses((status = 204, description = "The member is removed, and its certificate is refused from now on."),
-        (status = 404, body = Problem),
-        (status = 409, description = "The member is a cell that holds replicas, or a manager that is online.", body = Problem)))]
+        (status = 409, description = "The member is a cell that holds replicas, or a manager that is online.")))]
 pub(super) async fn remove(
     state: State<Arc<OperationsState>>,
     Path(id): Path<String>,
@@ -54,8 +53,7 @@ pub(super) async fn remove(
 #[utoipa::path(post, path = "/api/v1/fleet/members/{member}/choose-disk", request_body = ChooseDisk,
     operation_id = "choose_member_disk", tag = "fleet",
     params(("member" = String, Path, description = "ID of the member")),
-    responses((status = 204, description = "The member serves from this disk, and its other disks are refused."),
-        (status = 404, body = Problem), (status = 409, body = Problem)))]
+    responses((status = 204, description = "The member serves from this disk, and its other disks are refused.")))]
 pub(super) async fn choose_disk(
     state: State<Arc<OperationsState>>,
     Path(id): Path<String>,
@@ -67,7 +65,7 @@ pub(super) async fn choose_disk(
 }
 
 #[utoipa::path(get, path = "/api/v1/fleet/tokens", params(PageQuery), operation_id = "list_enrollment_tokens",
-    tag = "fleet", responses((status = 200, body = Page<EnrollmentTokenInfo>), (status = 404, body = Problem)))]
+    tag = "fleet", responses((status = 200, body = Page<EnrollmentTokenInfo>)))]
 pub(super) async fn list_tokens(
     state: State<Arc<CoreState>>,
     query: PageQuery,
@@ -80,8 +78,7 @@ pub(super) async fn list_tokens(
 
 #[utoipa::path(post, path = "/api/v1/fleet/tokens", request_body = CreateEnrollmentToken,
     operation_id = "create_enrollment_token", tag = "fleet",
-    responses((status = 201, body = EnrollmentToken), (status = 404, body = Problem), (status = 409, body = Problem),
-        (status = 422, body = Problem)))]
+    responses((status = 201, body = EnrollmentToken)))]
 pub(super) async fn create_token(
     state: State<Arc<OperationsState>>,
     caller: Caller,
@@ -126,7 +123,7 @@ pub(super) async fn create_token(
 
 #[utoipa::path(delete, path = "/api/v1/fleet/tokens/{token}", operation_id = "delete_enrollment_token", tag = "fleet",
     params(("token" = String, Path, description = "ID of the token")),
-    responses((status = 204), (status = 404, body = Problem)))]
+    responses((status = 204)))]
 pub(super) async fn delete_token(
     state: State<Arc<CoreState>>,
     Path(id): Path<String>,
@@ -139,15 +136,14 @@ pub(super) async fn delete_token(
 }
 
 #[utoipa::path(get, path = "/api/v1/fleet/ca", operation_id = "get_fleet_ca", tag = "fleet",
-    responses((status = 200, body = FleetCa), (status = 404, body = Problem)))]
+    responses((status = 200, body = FleetCa)))]
 pub(super) async fn ca(state: State<Arc<CoreState>>) -> ApiResult<Json<FleetCa>> {
     Ok(Json(ca_rotation::status(&state).await?))
 }
 
 #[utoipa::path(post, path = "/api/v1/fleet/ca/rotate", request_body = RotateFleetCa, operation_id = "rotate_fleet_ca",
     tag = "fleet",
-    responses((status = 202, description = "The rotation is in progress. It advances as members confirm.", body = FleetCa),
-        (status = 404, body = Problem), (status = 409, description = "The fleet CA has another hash.", body = Problem)))]
+    responses((status = 202, description = "The rotation is in progress. It advances as members confirm.", body = FleetCa), (status = 409, description = "The fleet CA has another hash.")))]
 pub(super) async fn rotate_ca(
     state: State<Arc<CoreState>>,
     JsonBody(request): JsonBody<RotateFleetCa>,

@@ -8,7 +8,7 @@ use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 use base_ids::ClusterId;
-use fleet_model::{Cluster, Hibernation, Problem};
+use fleet_model::{Cluster, Hibernation};
 use manager_core::CoreState;
 use manager_core::problem::{ApiError, FieldErrors};
 use manager_identity::auth::Caller;
@@ -25,10 +25,7 @@ const CELL_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 #[utoipa::path(post, path = "/api/v1/organizations/{organization}/clusters/{cluster}/hibernate", operation_id = "hibernate_cluster",
     params(("organization" = String, Path), ("cluster" = String, Path)), request_body = Option<Hibernation>,
     responses((status = 200, description = "The cluster is hibernated. Its API returns 503 with the reason until it is woken. Its pods keep \
-     running.", body = Cluster),
-        (status = 400, body = Problem), (status = 401, body = Problem), (status = 403, body = Problem),
-        (status = 404, body = Problem), (status = 409, body = Problem), (status = 413, body = Problem),
-        (status = 415, body = Problem), (status = 422, body = Problem), (status = 503, body = Problem)))]
+     running.", body = Cluster)))]
 pub(super) async fn hibernate(
     state: State<Arc<LifecycleState>>,
     ctx: ClusterContext,
@@ -46,10 +43,7 @@ pub(super) async fn hibernate(
 #[utoipa::path(post, path = "/api/v1/organizations/{organization}/clusters/{cluster}/wake", operation_id = "wake_cluster",
     params(("organization" = String, Path), ("cluster" = String, Path)),
     responses((status = 200, description = "The cluster is awake and serves requests.", body = Cluster),
-        (status = 202, description = "The change is saved but has not reached all of the cluster's cells yet. It is retried automatically.", body = Cluster),
-        (status = 400, body = Problem), (status = 401, body = Problem), (status = 403, body = Problem),
-        (status = 404, body = Problem), (status = 409, body = Problem), (status = 413, body = Problem),
-        (status = 422, body = Problem), (status = 503, body = Problem)))]
+        (status = 202, description = "The change is saved but has not reached all of the cluster's cells yet. It is retried automatically.", body = Cluster)))]
 pub(super) async fn wake(
     state: State<Arc<LifecycleState>>,
     ctx: ClusterContext,

@@ -8,7 +8,7 @@ use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use base_ids::{ClusterId, OperationId};
 use fleet_model::key_rotation::{ClusterKeys, FinishRotation, StartRotation};
-use fleet_model::{ClusterState, Operation, Problem};
+use fleet_model::{ClusterState, Operation};
 use manager_core::problem::ApiError;
 use manager_lifecycle::{LifecycleState, key_rotation};
 use serde_json::{Value, json};
@@ -23,8 +23,8 @@ use super::extract::NewId;
     description = "Returns the cluster's token issuer, the phase of its keys, and the nodes that a rotation waits for. It wakes a \
      cluster that has hibernated by itself.",
     params(("organization" = String, Path), ("cluster" = String, Path)),
-    responses((status = 200, body = ClusterKeys), (status = 503, body = Problem),
-        (status = 409, description = "The cluster is hibernated, or is being created or deleted.", body = Problem)))]
+    responses((status = 200, body = ClusterKeys),
+        (status = 409, description = "The cluster is hibernated, or is being created or deleted.")))]
 pub(super) async fn get(
     state: State<Arc<LifecycleState>>,
     ctx: ClusterContext,
@@ -35,8 +35,8 @@ pub(super) async fn get(
 #[utoipa::path(post, path = "/api/v1/organizations/{organization}/clusters/{cluster}/rotations", operation_id = "start_cluster_key_rotation",
     description = "Replaces the cluster's CA or its service account key, without interrupting the cluster.",
     request_body = StartRotation, params(("organization" = String, Path), ("cluster" = String, Path)),
-    responses((status = 202, body = Operation), (status = 503, body = Problem),
-        (status = 409, description = "The key's last rotation is not finished, or another operation is running.", body = Problem)))]
+    responses((status = 202, body = Operation),
+        (status = 409, description = "The key's last rotation is not finished, or another operation is running.")))]
 pub(super) async fn start(
     state: State<Arc<LifecycleState>>,
     ctx: ClusterContext,
@@ -50,8 +50,8 @@ pub(super) async fn start(
 #[utoipa::path(post, path = "/api/v1/organizations/{organization}/clusters/{cluster}/rotation/finish", operation_id = "finish_cluster_key_rotation",
     description = "Stops trusting the old key. Nodes that are offline must then join again.",
     request_body = Option<FinishRotation>, params(("organization" = String, Path), ("cluster" = String, Path)),
-    responses((status = 200, body = ClusterKeys), (status = 503, body = Problem),
-        (status = 409, description = "There is no rotation to finish, or the old key is still in use.", body = Problem)))]
+    responses((status = 200, body = ClusterKeys),
+        (status = 409, description = "There is no rotation to finish, or the old key is still in use.")))]
 pub(super) async fn finish(
     state: State<Arc<LifecycleState>>,
     ctx: ClusterContext,

@@ -8,7 +8,7 @@ use axum::extract::{Path, Query, State};
 use axum::http::{HeaderMap, StatusCode, Uri};
 use base_ids::OperationId;
 use fleet_model::boot_log::{BootLog, BootLogQuery, BootLogResponse};
-use fleet_model::{MachineAction, MachineRequestsQuery, NodePool, Operation, Problem, RemoveMachine};
+use fleet_model::{MachineAction, MachineRequestsQuery, NodePool, Operation, RemoveMachine};
 use manager_core::problem::ApiError;
 use manager_db::MachineRefusal;
 use manager_lifecycle::cloud::{REQUEST_TIMEOUT, access};
@@ -40,9 +40,8 @@ pub(super) struct BootLogFilter {
 #[utoipa::path(get, path = "/api/v1/organizations/{organization}/clusters/{cluster}/nodepools/{nodepool}/boot-log", operation_id = "get_boot_log",
     params(("organization" = String, Path), ("cluster" = String, Path), ("nodepool" = String, Path), BootLogFilter),
     responses((status = 200, description = "The log. It is read again at most every five seconds.", body = BootLog),
-        (status = 404, description = "The provider has no such machine, and no log of it is kept.", body = Problem),
-        (status = 409, description = "The provider has no boot logs, or lacks the permission to read them.", body = Problem),
-        (status = 503, body = Problem)))]
+        (status = 404, description = "The provider has no such machine, and no log of it is kept."),
+        (status = 409, description = "The provider has no boot logs, or lacks the permission to read them.")))]
 pub(super) async fn boot_log(
     state: State<Arc<LifecycleState>>,
     ctx: ClusterContext,
@@ -71,11 +70,7 @@ pub(super) async fn boot_log(
         ("machine" = String, Path, description = "Name of the machine, which is also that of its node")),
     responses((status = 202, description = "The removal has started, or was already running. The operation finishes when the machine is deleted.", body = Operation,
             headers(("Roadstead-Operation" = String, description = "ID of the operation"))),
-        (status = 400, body = Problem), (status = 401, body = Problem), (status = 403, body = Problem),
-        (status = 404, body = Problem),
-        (status = 409, description = "The machine is already leaving, the pool would fall below its minimum, its size is fixed and `decrement_size` is not set, or a cell is not upgraded yet.", body = Problem),
-        (status = 413, body = Problem), (status = 415, body = Problem),
-        (status = 422, body = Problem), (status = 503, body = Problem)))]
+        (status = 409, description = "The machine is already leaving, the pool would fall below its minimum, its size is fixed and `decrement_size` is not set, or a cell is not upgraded yet.")))]
 pub(super) async fn remove(
     state: State<Arc<LifecycleState>>,
     ctx: ClusterContext,
@@ -92,10 +87,7 @@ pub(super) async fn remove(
         ("machine" = String, Path, description = "Name of the machine, which is also that of its node")),
     responses((status = 202, description = "The replacement has started, or was already running. The operation finishes when the machine is deleted and the new one is Ready.", body = Operation,
             headers(("Roadstead-Operation" = String, description = "ID of the operation"))),
-        (status = 400, body = Problem), (status = 401, body = Problem), (status = 403, body = Problem),
-        (status = 404, body = Problem),
-        (status = 409, description = "The machine is already leaving, or a cell is not upgraded yet.", body = Problem),
-        (status = 422, body = Problem), (status = 503, body = Problem)))]
+        (status = 409, description = "The machine is already leaving, or a cell is not upgraded yet.")))]
 pub(super) async fn replace(
     state: State<Arc<LifecycleState>>,
     ctx: ClusterContext,
@@ -111,10 +103,7 @@ pub(super) async fn replace(
         ("machine" = String, Path, description = "Name of the machine, which is also that of its node")),
     responses((status = 202, description = "The drain has started, or was already running. The operation finishes when the node is Ready again.", body = Operation,
             headers(("Roadstead-Operation" = String, description = "ID of the operation"))),
-        (status = 400, body = Problem), (status = 401, body = Problem), (status = 403, body = Problem),
-        (status = 404, body = Problem),
-        (status = 409, description = "The machine is leaving or is not running, or a cell is not upgraded yet.", body = Problem),
-        (status = 422, body = Problem), (status = 503, body = Problem)))]
+        (status = 409, description = "The machine is leaving or is not running, or a cell is not upgraded yet.")))]
 pub(super) async fn reboot(
     state: State<Arc<LifecycleState>>,
     ctx: ClusterContext,

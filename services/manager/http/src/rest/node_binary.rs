@@ -9,7 +9,7 @@ use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use base_net::eviction::client_network;
-use fleet_model::{NodeBinary, Problem};
+use fleet_model::NodeBinary;
 use manager_core::problem::ApiError;
 use manager_operations::OperationsState;
 use manager_operations::node_binary::EXECUTABLE;
@@ -39,7 +39,7 @@ pub(super) async fn describe(state: State<Arc<OperationsState>>) -> ApiResult<Js
 /// Returns 404 if the manager has been upgraded since the digest was issued. Create a new join token then.
 #[utoipa::path(get, path = "/api/v1/node-binary/{sha256}", operation_id = "download_node_binary",
     params(("sha256" = String, Path)),
-    responses((status = 200, content_type = "application/octet-stream"), (status = 404, body = Problem)))]
+    responses((status = 200, content_type = "application/octet-stream")))]
 pub(super) async fn download(
     state: State<Arc<OperationsState>>,
     Extension(peer): Extension<PeerAddress>,

@@ -1,12 +1,12 @@
 //! The OpenAPI document served at `/openapi.json`.
 //!
-//! Handlers annotate their own bodies, success responses and conflicts. `Common` adds everything that
+//! Handlers annotate their own bodies, success responses and specific errors. `Common` adds everything that
 //! follows from the route table: security requirements, error responses and the `Idempotency-Key` header. A
 //! new route is therefore fully described once it is in the table.
 
-use axum::http::Method;
+use axum::http::{Method, StatusCode};
 use fleet_model::confirmation::UnconfirmedResponse;
-use fleet_model::{ClusterSpec, CreateCluster};
+use fleet_model::{ClusterSpec, CreateCluster, FieldProblem, Problem};
 use utoipa::openapi::header::HeaderBuilder;
 use utoipa::openapi::path::{Operation, Parameter, ParameterBuilder, ParameterIn, PathItem};
 use utoipa::openapi::schema::{
@@ -23,7 +23,7 @@ use super::routes::{self, RequiredAccess, RouteSpec};
 
 #[derive(Derive)]
 #[openapi(
-    components(schemas(UnconfirmedResponse)),
+    components(schemas(FieldProblem, Problem, UnconfirmedResponse)),
     info(
         title = "Roadstead",
         version = "1",
@@ -281,6 +281,10 @@ fn add_common_parts(operation: &mut Operation, route: &RouteSpec, method: &Metho
         let RefOr::T(response) = response else { continue };
         if status.starts_with(['4', '5']) {
             as_problem(status, response);
+        } else if response.description.is_empty() {
+            // The schema describes a success. An error gets no such default, because it must state its cause.
+            let reason = status.parse::<StatusCode>().ok().and_then(|code| code.canonical_reason());
+            response.description = reason.unwrap_or_default().to_owned();
         }
     }
 }
@@ -299,12 +303,12 @@ fn unconfirmed_response() -> Response {
 /// Describes an error response as a problem document.
 fn as_problem(status: &str, response: &mut Response) {
     response.content.clear();
-    let schema = RefOr::Ref(Ref::from_schema_name("Problem"));
+    let schema = RefOr::Ref(Ref::from_schema_name(Problem::name()));
     let mut example = serde_json::json!({
         "type": "about:blank",
         "title": title(status),
         "status": status.parse::<u16>().unwrap_or_default(),
-        "detail": if response.description.is_empty() { title(status) } else { &response.description },
+        "detail": response.description,
     });
     if status == "400" {
         example["detail"] = "/name: this field is required".into();
@@ -312,9 +316,6 @@ fn as_problem(status: &str, response: &mut Response) {
     }
     let content = ContentBuilder::new().schema(Some(schema)).example(Some(example)).build();
     response.content.insert(PROBLEM_CONTENT_TYPE.to_owned(), content);
-    if response.description.is_empty() {
-        response.description = title(status).to_owned();
-    }
     if matches!(status, "429" | "503") {
         let seconds = ObjectBuilder::new().schema_type(SchemaType::Type(Type::Integer)).build();
         let header =

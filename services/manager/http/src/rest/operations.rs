@@ -9,7 +9,7 @@ use axum::http::{HeaderName, HeaderValue, header};
 use base_ids::{ClusterId, OperationId};
 use fleet_model::{
     DEFAULT_VERSION, MachineType, NodePool, NodePoolRef, Operation, OperationKind, OperationState, Page,
-    Problem, Receipt, Version,
+    Receipt, Version,
 };
 use manager_core::CoreState;
 use manager_core::problem::ApiError;
@@ -45,8 +45,7 @@ impl<S: Send + Sync> FromRequestParts<S> for StateQuery {
 
 #[utoipa::path(get, path = "/api/v1/organizations/{organization}/operations", operation_id = "list_operations",
     params(("organization" = String, Path), StateQuery, PageQuery),
-    responses((status = 200, description = "The operations, newest first.", body = Page<Operation>), (status = 400, body = Problem),
-        (status = 401, body = Problem), (status = 404, body = Problem)))]
+    responses((status = 200, description = "The operations, newest first.", body = Page<Operation>)))]
 pub(super) async fn list(
     state: State<Arc<CoreState>>,
     ctx: OrganizationContext,
@@ -66,7 +65,7 @@ pub(super) async fn list(
 
 #[utoipa::path(get, path = "/api/v1/organizations/{organization}/operations/{operation}", operation_id = "get_operation",
     params(("organization" = String, Path), ("operation" = String, Path)),
-    responses((status = 200, body = Operation), (status = 401, body = Problem), (status = 404, body = Problem)))]
+    responses((status = 200, body = Operation)))]
 pub(super) async fn get(
     state: State<Arc<CoreState>>,
     ctx: OrganizationContext,
@@ -77,10 +76,7 @@ pub(super) async fn get(
 
 #[utoipa::path(post, path = "/api/v1/organizations/{organization}/operations/{operation}/cancel", operation_id = "cancel_operation",
     params(("organization" = String, Path), ("operation" = String, Path)),
-    responses((status = 200, description = "The operation is canceled. A resource that it was creating is deleted, a resize is reverted, and a machine that is still being drained is not rebooted.", body = Operation),
-        (status = 400, body = Problem), (status = 401, body = Problem), (status = 403, body = Problem),
-        (status = 404, body = Problem), (status = 409, description = "The operation has already finished or cannot be canceled.", body = Problem),
-        (status = 422, body = Problem), (status = 503, body = Problem)))]
+    responses((status = 200, description = "The operation is canceled. A resource that it was creating is deleted, a resize is reverted, and a machine that is still being drained is not rebooted.", body = Operation), (status = 409, description = "The operation has already finished or cannot be canceled.")))]
 pub(super) async fn cancel(
     state: State<Arc<LifecycleState>>,
     ctx: OrganizationContext,
@@ -179,8 +175,7 @@ async fn find_operation(state: &CoreState, ctx: &OrganizationContext, id: &str) 
 
 #[utoipa::path(get, path = "/api/v1/organizations/{organization}/receipts", operation_id = "list_receipts",
     params(("organization" = String, Path), PageQuery),
-    responses((status = 200, body = Page<Receipt>), (status = 400, body = Problem), (status = 401, body = Problem),
-        (status = 404, body = Problem)))]
+    responses((status = 200, body = Page<Receipt>)))]
 pub(super) async fn receipts(
     state: State<Arc<CoreState>>,
     ctx: OrganizationContext,
@@ -198,7 +193,7 @@ pub(super) async fn receipts(
 
 #[utoipa::path(get, path = "/api/v1/organizations/{organization}/receipts/{receipt}", operation_id = "get_receipt",
     params(("organization" = String, Path), ("receipt" = String, Path, description = "ID of the deleted cluster")),
-    responses((status = 200, body = Receipt), (status = 401, body = Problem), (status = 404, body = Problem)))]
+    responses((status = 200, body = Receipt)))]
 pub(super) async fn receipt(
     state: State<Arc<CoreState>>,
     ctx: OrganizationContext,
@@ -225,7 +220,7 @@ pub(super) async fn receipt_key(
 }
 
 #[utoipa::path(get, path = "/api/v1/versions", operation_id = "list_versions", params(PageQuery),
-    responses((status = 200, body = Page<Version>), (status = 400, body = Problem), (status = 401, body = Problem)))]
+    responses((status = 200, body = Page<Version>)))]
 pub(super) async fn versions(query: PageQuery) -> ApiResult<Json<Page<Version>>> {
     let limit = query.limit()?;
     let offered = fleet_model::cluster_upgrade::KubernetesVersion::offered().map(|version| {
@@ -242,7 +237,7 @@ pub(super) async fn versions(query: PageQuery) -> ApiResult<Json<Page<Version>>>
 }
 
 #[utoipa::path(get, path = "/api/v1/machine-types", operation_id = "list_machine_types", params(PageQuery),
-    responses((status = 200, body = Page<MachineType>), (status = 400, body = Problem), (status = 401, body = Problem)))]
+    responses((status = 200, body = Page<MachineType>)))]
 pub(super) async fn machine_types(
     state: State<Arc<LifecycleState>>,
     query: PageQuery,

@@ -8,8 +8,8 @@ use std::time::Duration;
 use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
+use fleet_model::Page;
 use fleet_model::access::{CreateOperatorGrant, OperatorGrant};
-use fleet_model::{Page, Problem};
 use manager_core::problem::{ApiError, FieldErrors};
 use manager_core::time::saturating_add;
 use manager_core::{CoreState, documents};
@@ -108,7 +108,7 @@ pub(super) async fn create(
 #[utoipa::path(post, path = "/api/v1/organizations/{organization}/operator-grants/{grant}/approve", operation_id = "approve_operator_grant",
     description = "Lets a pending grant take effect until its expiry. An operator cannot approve a grant.",
     params(("organization" = String, Path), ("grant" = String, Path)),
-    responses((status = 200, body = OperatorGrant), (status = 409, body = Problem, description = "The grant has ended.")))]
+    responses((status = 200, body = OperatorGrant), (status = 409, description = "The grant has ended.")))]
 pub(super) async fn approve(
     state: State<Arc<CoreState>>,
     ctx: OrganizationContext,

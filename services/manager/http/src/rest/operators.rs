@@ -8,7 +8,7 @@ use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use fleet_model::accounts::{CreateEmailLink, CreateOperatorAccount, EmailLinkReceipt, OperatorAccount};
-use fleet_model::{EmailAddress, Page, Problem};
+use fleet_model::{EmailAddress, Page};
 use manager_core::CoreState;
 use manager_core::changefeed::announce_access_change;
 use manager_core::problem::ApiError;
@@ -34,7 +34,7 @@ pub(super) async fn list(state: State<Arc<CoreState>>) -> ApiResult<Json<Page<Op
 #[utoipa::path(post, path = "/api/v1/fleet/operators", request_body = CreateOperatorAccount,
     operation_id = "create_operator", tag = "accounts",
     responses((status = 201, body = OperatorAccount, description = "The person is invited. This replaces an earlier invitation."),
-        (status = 409, body = Problem, description = "The person is already an operator, or the fleet has 100 of them.")))]
+        (status = 409, description = "The person is already an operator, or the fleet has 100 of them.")))]
 pub(super) async fn create(
     state: State<Arc<CoreState>>,
     caller: Caller,
@@ -67,7 +67,7 @@ pub(super) async fn get(
     operation_id = "delete_operator", tag = "accounts",
     responses((status = 204, description = "The role is withdrawn. The person's sessions, API tokens, kubeconfigs and \
              pending invitations are ended."),
-        (status = 409, body = Problem, description = "The last operator cannot be removed.")))]
+        (status = 409, description = "The last operator cannot be removed.")))]
 pub(super) async fn delete(state: State<Arc<CoreState>>, Path(name): Path<String>) -> ApiResult<StatusCode> {
     let email = parse_name(&name)?;
     let user = state.db.user_by_email(&email).await?.map(|row| row.user.id);

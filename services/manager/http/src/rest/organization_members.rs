@@ -5,7 +5,7 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
-use fleet_model::{CreateMember, Member, Page, Problem, Role, UpdateMember};
+use fleet_model::{CreateMember, Member, Page, Role, UpdateMember};
 use manager_core::changefeed::announce_access_change;
 use manager_core::problem::{ApiError, concurrent_modification};
 use manager_core::time::saturating_add;
@@ -42,7 +42,7 @@ pub(super) async fn list(
     responses((status = 201, body = Member,
             description = "The user is invited, by email unless the response has the code. Inviting a user again replaces the \
              earlier invitation."),
-        (status = 409, body = Problem, description = "The user is already a member, or the organization has reached its member limit.")))]
+        (status = 409, description = "The user is already a member, or the organization has reached its member limit.")))]
 pub(super) async fn create(
     state: State<Arc<CoreState>>,
     ctx: OrganizationContext,
@@ -97,7 +97,7 @@ pub(super) async fn create(
     operation_id = "update_member", tag = "members",
     params(("organization" = String, Path), ("user" = String, Path, format = "uuid")),
     responses((status = 200, body = Member),
-        (status = 409, body = Problem, description = "The last admin cannot be demoted, nor the last one that the security policy needs.")))]
+        (status = 409, description = "The last admin cannot be demoted, nor the last one that the security policy needs.")))]
 pub(super) async fn update(
     state: State<Arc<CoreState>>,
     ctx: OrganizationContext,
@@ -125,7 +125,7 @@ pub(super) async fn update(
     params(("organization" = String, Path), ("user" = String, Path, format = "uuid")),
     responses((status = 204, description = "The member is removed, and the tokens that they created in this organization are deleted. \
      Kubeconfigs issued to the member or to those tokens are revoked."),
-        (status = 409, body = Problem, description = "The last admin cannot be removed, nor the last one that the security policy needs.")))]
+        (status = 409, description = "The last admin cannot be removed, nor the last one that the security policy needs.")))]
 pub(super) async fn delete(
     state: State<Arc<CoreState>>,
     ctx: OrganizationContext,

@@ -7,7 +7,7 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use base_ids::OrgId;
 use fleet_model::defaults::Defaults;
-use fleet_model::{CreateOrganization, Organization, Page, Problem};
+use fleet_model::{CreateOrganization, Organization, Page};
 use manager_core::CoreState;
 use manager_core::problem::ApiError;
 use manager_db::DbError;
@@ -20,7 +20,7 @@ use super::body::JsonBody;
 use super::extract::{NewId, PageQuery, page};
 
 #[utoipa::path(get, path = "/api/v1/organizations", params(PageQuery), operation_id = "list_organizations",
-    responses((status = 200, body = Page<Organization>), (status = 401, body = Problem)))]
+    responses((status = 200, body = Page<Organization>)))]
 pub(super) async fn list(
     state: State<Arc<CoreState>>,
     caller: Caller,
@@ -39,8 +39,7 @@ pub(super) async fn list(
 
 #[utoipa::path(post, path = "/api/v1/organizations", request_body = CreateOrganization,
     operation_id = "create_organization",
-    responses((status = 201, body = Organization), (status = 400, body = Problem), (status = 401, body = Problem),
-        (status = 404, body = Problem), (status = 409, body = Problem), (status = 415, body = Problem)))]
+    responses((status = 201, body = Organization)))]
 pub(super) async fn create(
     state: State<Arc<CoreState>>,
     new_id: NewId,
@@ -63,15 +62,14 @@ pub(super) async fn create(
 
 #[utoipa::path(get, path = "/api/v1/organizations/{organization}", params(("organization" = String, Path)),
     operation_id = "get_organization",
-    responses((status = 200, body = Organization), (status = 401, body = Problem), (status = 404, body = Problem)))]
+    responses((status = 200, body = Organization)))]
 pub(super) async fn get(ctx: OrganizationContext) -> Json<Organization> {
     Json(ctx.organization)
 }
 
 #[utoipa::path(delete, path = "/api/v1/organizations/{organization}", params(("organization" = String, Path)),
     operation_id = "delete_organization",
-    responses((status = 204, description = "The organization's data is erased, including the accounts of members who belong to no other organization."), (status = 401, body = Problem), (status = 403, body = Problem),
-        (status = 404, body = Problem), (status = 409, body = Problem)))]
+    responses((status = 204, description = "The organization's data is erased, including the accounts of members who belong to no other organization.")))]
 pub(super) async fn delete(state: State<Arc<CoreState>>, ctx: OrganizationContext) -> ApiResult<StatusCode> {
     match state.db.delete_organization(ctx.organization.id).await {
         Ok(true) => Ok(StatusCode::NO_CONTENT),

@@ -10,8 +10,7 @@ use base_ids::{NodePoolId, OperationId};
 use fleet_model::labels::{Labels, check_labels};
 use fleet_model::{
     Cluster, CreateNodePool, FieldProblem, MAX_POOL_SIZE, MachineState, NodePool, NodePoolConfig,
-    NodePoolRef, NodePoolState, Operation, OperationKind, Page, Problem, UpdateNodePool, check_taints,
-    pointer_step,
+    NodePoolRef, NodePoolState, Operation, OperationKind, Page, UpdateNodePool, check_taints, pointer_step,
 };
 use manager_core::CoreState;
 use manager_core::problem::{ApiError, FieldErrors, MAX_PATCH_ATTEMPTS, concurrent_modification};
@@ -34,8 +33,7 @@ const RESERVED_LABELS: [&str; 3] = ["kubernetes.io/hostname", "kubernetes.io/os"
 
 #[utoipa::path(get, path = "/api/v1/organizations/{organization}/clusters/{cluster}/nodepools", operation_id = "list_node_pools",
     params(("organization" = String, Path), ("cluster" = String, Path), ListFilter, PageQuery),
-    responses((status = 200, body = Page<NodePool>), (status = 400, body = Problem), (status = 401, body = Problem),
-        (status = 404, body = Problem)))]
+    responses((status = 200, body = Page<NodePool>)))]
 pub(super) async fn list(
     state: State<Arc<CoreState>>,
     ctx: ClusterContext,
@@ -53,10 +51,7 @@ pub(super) async fn list(
     request_body = CreateNodePool,
     params(("organization" = String, Path), ("cluster" = String, Path)),
     responses((status = 201, description = "The node pool is created. Its machines join the cluster as they start.", body = NodePool,
-            headers(("Roadstead-Operation" = String, description = "ID of the operation that creates the machines"))),
-        (status = 400, body = Problem), (status = 401, body = Problem), (status = 403, body = Problem),
-        (status = 404, body = Problem), (status = 409, body = Problem), (status = 413, body = Problem),
-        (status = 415, body = Problem), (status = 422, body = Problem), (status = 503, body = Problem)))]
+            headers(("Roadstead-Operation" = String, description = "ID of the operation that creates the machines")))))]
 pub(super) async fn create(
     state: State<Arc<LifecycleState>>,
     ctx: ClusterContext,
@@ -159,7 +154,7 @@ async fn insert(
 
 #[utoipa::path(get, path = "/api/v1/organizations/{organization}/clusters/{cluster}/nodepools/{nodepool}", operation_id = "get_node_pool",
     params(("organization" = String, Path), ("cluster" = String, Path), ("nodepool" = String, Path)),
-    responses((status = 200, body = NodePool), (status = 401, body = Problem), (status = 404, body = Problem)))]
+    responses((status = 200, body = NodePool)))]
 pub(super) async fn get(
     state: State<Arc<CoreState>>,
     ctx: ClusterContext,
@@ -171,9 +166,7 @@ pub(super) async fn get(
 #[utoipa::path(patch, path = "/api/v1/organizations/{organization}/clusters/{cluster}/nodepools/{nodepool}", operation_id = "update_node_pool",
     request_body(content = UpdateNodePool, content_type = "application/merge-patch+json"),
     params(("organization" = String, Path), ("cluster" = String, Path), ("nodepool" = String, Path)),
-    responses((status = 200, body = NodePool), (status = 400, body = Problem), (status = 401, body = Problem),
-        (status = 403, body = Problem), (status = 404, body = Problem), (status = 409, body = Problem),
-        (status = 413, body = Problem), (status = 415, body = Problem), (status = 503, body = Problem)))]
+    responses((status = 200, body = NodePool)))]
 pub(super) async fn update(
     state: State<Arc<LifecycleState>>,
     ctx: ClusterContext,
@@ -260,9 +253,7 @@ fn patched(pool: &NodePool, change: &UpdateNodePool) -> ApiResult<NodePool> {
 #[utoipa::path(delete, path = "/api/v1/organizations/{organization}/clusters/{cluster}/nodepools/{nodepool}", operation_id = "delete_node_pool",
     params(("organization" = String, Path), ("cluster" = String, Path), ("nodepool" = String, Path)),
     responses((status = 202, description = "Deletion has started. The operation finishes when all of the pool's machines are deleted.", body = Operation,
-            headers(("Roadstead-Operation" = String, description = "ID of the operation"))),
-        (status = 401, body = Problem), (status = 403, body = Problem), (status = 404, body = Problem),
-        (status = 409, body = Problem), (status = 503, body = Problem)))]
+            headers(("Roadstead-Operation" = String, description = "ID of the operation")))))]
 pub(super) async fn delete(
     state: State<Arc<LifecycleState>>,
     ctx: ClusterContext,

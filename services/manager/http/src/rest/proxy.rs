@@ -8,7 +8,7 @@ use axum::extract::{Request, State};
 use axum::http::{StatusCode, Uri, Version};
 use axum::response::Response;
 use base_clock::Timestamp;
-use fleet_model::{Cluster, ClusterState, Problem, Role};
+use fleet_model::{Cluster, ClusterState, Role};
 use fleet_rpc::IssueTokenRequest;
 use futures::StreamExt;
 use futures::future::Either;
@@ -39,8 +39,7 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
      `channel.k8s.io` subprotocols. With a cookie, a WebSocket must come from the same origin. SPDY is not supported.",
     params(("organization" = String, Path), ("cluster" = String, Path), ("path" = String, Path, description = "Path and query string of the Kubernetes API request")),
     responses((status = 200, description = "The cluster's response, with its original status code.", content_type = "application/json", body = Object),
-        (status = "default", description = "The cluster's response.", content_type = "application/json", body = Object),
-        (status = 401, body = Problem), (status = 404, body = Problem), (status = 429, body = Problem), (status = 503, body = Problem)))]
+        (status = "default", description = "The cluster's response.", content_type = "application/json", body = Object)))]
 pub(super) async fn forward(
     state: State<Arc<HttpState>>,
     ctx: ClusterContext,

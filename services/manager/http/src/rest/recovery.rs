@@ -8,10 +8,10 @@ use axum::extract::{Request, State};
 use axum::http::{Method, StatusCode};
 use axum::middleware::Next;
 use axum::response::Response;
+use fleet_model::Cluster;
 use fleet_model::recovery::{
     ManagerBackup, QuorumRecoveryPlan, QuorumRecoveryResult, RecoverQuorum, RecoveryStatus,
 };
-use fleet_model::{Cluster, Problem};
 use manager_core::problem::{ApiError, FieldErrors};
 use manager_lifecycle::LifecycleState;
 use manager_lifecycle::recovery::journal::{self, Freshness};
@@ -44,7 +44,7 @@ pub(super) async fn guard(
 
 #[utoipa::path(post, path = "/api/v1/fleet/backups", operation_id = "back_up_manager",
     responses((status = 201, description = "A dump of the manager's database is in the bucket.", body = ManagerBackup),
-        (status = 409, description = "The manager has no bucket.", body = Problem), (status = 503, body = Problem)))]
+        (status = 409, description = "The manager has no bucket.")))]
 pub(super) async fn back_up(
     state: State<Arc<LifecycleState>>,
 ) -> ApiResult<(StatusCode, Json<ManagerBackup>)> {
@@ -61,7 +61,7 @@ pub(super) async fn back_up(
 }
 
 #[utoipa::path(get, path = "/api/v1/fleet/recovery", operation_id = "get_recovery_status",
-    responses((status = 200, body = RecoveryStatus), (status = 401, body = Problem), (status = 404, body = Problem)))]
+    responses((status = 200, body = RecoveryStatus)))]
 pub(super) async fn status(state: State<Arc<LifecycleState>>) -> ApiResult<Json<RecoveryStatus>> {
     Ok(Json(recovery::status(&state).await?))
 }
@@ -69,7 +69,7 @@ pub(super) async fn status(state: State<Arc<LifecycleState>>) -> ApiResult<Json<
 #[utoipa::path(post, path = "/api/v1/organizations/{organization}/clusters/{cluster}/rebuild", operation_id = "rebuild_cluster",
     params(("organization" = String, Path), ("cluster" = String, Path)),
     responses((status = 202, description = "The cluster is restored from its backup, with the same identity. It stays on those of its cells that are not lost.", body = RecoveryStatus),
-        (status = 409, description = "The cluster has a replica that is neither damaged nor on a lost cell.", body = Problem), (status = 503, body = Problem)))]
+        (status = 409, description = "The cluster has a replica that is neither damaged nor on a lost cell.")))]
 pub(super) async fn rebuild(
     state: State<Arc<LifecycleState>>,
     ctx: ClusterContext,
@@ -80,8 +80,7 @@ pub(super) async fn rebuild(
 
 #[utoipa::path(post, path = "/api/v1/organizations/{organization}/clusters/{cluster}/accept-state", operation_id = "accept_cluster_state",
     params(("organization" = String, Path), ("cluster" = String, Path)),
-    responses((status = 200, description = "The cluster continues from the state of its replicas. Another history in its backup stays restorable until it expires.", body = Cluster),
-        (status = 503, body = Problem)))]
+    responses((status = 200, description = "The cluster continues from the state of its replicas. Another history in its backup stays restorable until it expires.", body = Cluster)))]
 pub(super) async fn accept_state(
     state: State<Arc<LifecycleState>>,
     ctx: ClusterContext,

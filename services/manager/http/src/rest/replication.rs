@@ -15,7 +15,7 @@ use fleet_model::replication::{
     check_replicas, plan_move, plan_resize,
 };
 use fleet_model::zone::{UpdateZone, ZoneInfo, ZoneState};
-use fleet_model::{CellInfo, Operation, OperationKind, Problem, Role};
+use fleet_model::{CellInfo, Operation, OperationKind, Role};
 use manager_core::CoreState;
 use manager_core::problem::{ApiError, FieldErrors, MAX_PATCH_ATTEMPTS, concurrent_modification};
 use manager_db::{CellRow, OperationRow, ReplicaPlacement};
@@ -39,10 +39,7 @@ type Accepted = (StatusCode, HeaderMap, Json<Operation>);
 #[utoipa::path(post, path = "/api/v1/organizations/{organization}/clusters/{cluster}/resize", operation_id = "resize_cluster",
     params(("organization" = String, Path), ("cluster" = String, Path)), request_body = ResizeCluster,
     responses((status = 202, description = "Replicas are being added or removed. The cluster stays available.", body = Operation,
-            headers(("Roadstead-Operation" = String, description = "ID of the operation"))),
-        (status = 400, body = Problem), (status = 401, body = Problem), (status = 403, body = Problem),
-        (status = 404, body = Problem), (status = 409, description = "Another change is in progress, or there are not enough cells.", body = Problem),
-        (status = 413, body = Problem), (status = 415, body = Problem), (status = 422, body = Problem), (status = 503, body = Problem)))]
+            headers(("Roadstead-Operation" = String, description = "ID of the operation"))), (status = 409, description = "Another change is in progress, or there are not enough cells.")))]
 pub(super) async fn resize(
     state: State<Arc<OperationsState>>,
     ctx: ClusterContext,
@@ -64,10 +61,7 @@ pub(super) async fn resize(
 #[utoipa::path(post, path = "/api/v1/organizations/{organization}/clusters/{cluster}/move", operation_id = "move_replica",
     params(("organization" = String, Path), ("cluster" = String, Path)), request_body = MoveReplica,
     responses((status = 202, description = "The replica is being moved. The cluster stays available.", body = Operation,
-            headers(("Roadstead-Operation" = String, description = "ID of the operation"))),
-        (status = 400, body = Problem), (status = 401, body = Problem), (status = 403, body = Problem),
-        (status = 404, body = Problem), (status = 409, description = "Another change is in progress, the source cell has no replica, or the target breaks the placement rule.", body = Problem),
-        (status = 413, body = Problem), (status = 415, body = Problem), (status = 422, body = Problem), (status = 503, body = Problem)))]
+            headers(("Roadstead-Operation" = String, description = "ID of the operation"))), (status = 409, description = "Another change is in progress, the source cell has no replica, or the target breaks the placement rule.")))]
 pub(super) async fn move_replica(
     state: State<Arc<OperationsState>>,
     ctx: ClusterContext,
@@ -89,9 +83,7 @@ pub(super) async fn move_replica(
 #[utoipa::path(patch, path = "/api/v1/cells/{cell}", operation_id = "update_cell",
     params(("cell" = String, Path, description = "Name of the cell")),
     request_body(content = UpdateCell, content_type = "application/merge-patch+json"),
-    responses((status = 200, description = "The cell's state is updated. Replicas and leaders are moved in the background.", body = CellInfo),
-        (status = 400, body = Problem), (status = 401, body = Problem), (status = 404, body = Problem),
-        (status = 413, body = Problem), (status = 415, body = Problem), (status = 503, body = Problem)))]
+    responses((status = 200, description = "The cell's state is updated. Replicas and leaders are moved in the background.", body = CellInfo)))]
 pub(super) async fn update_cell(
     state: State<Arc<OperationsState>>,
     Path(name): Path<String>,

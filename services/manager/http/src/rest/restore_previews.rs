@@ -6,7 +6,6 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::{Query, State};
 use axum::http::Uri;
-use fleet_model::Problem;
 use fleet_model::backup::{PreviewAction, RestorePreview, RestorePreviewQuery, RestoreTarget};
 use manager_core::problem::ApiError;
 use manager_lifecycle::{LifecycleState, backup, isolation};
@@ -58,8 +57,8 @@ pub(super) struct ForkParams {
 #[utoipa::path(get, path = "/api/v1/organizations/{organization}/clusters/{cluster}/restore-preview", operation_id = "preview_restore",
     description = "Shows what a restore would change, what would not come back, and what would run a second time.",
     params(("organization" = String, Path), ("cluster" = String, Path), RestoreParams),
-    responses((status = 200, body = RestorePreview), (status = 400, body = Problem), (status = 503, body = Problem),
-        (status = 409, description = "The restore would fail.", body = Problem)))]
+    responses((status = 200, body = RestorePreview),
+        (status = 409, description = "The restore would fail.")))]
 pub(super) async fn restore(
     state: State<Arc<LifecycleState>>,
     ctx: ClusterContext,
@@ -73,8 +72,8 @@ pub(super) async fn restore(
 #[utoipa::path(get, path = "/api/v1/organizations/{organization}/clusters/{cluster}/undelete-preview", operation_id = "preview_undelete",
     description = "Shows what an undelete would change, what would not come back, and what would run a second time.",
     params(("organization" = String, Path), ("cluster" = String, Path), UndeleteParams),
-    responses((status = 200, body = RestorePreview), (status = 400, body = Problem), (status = 503, body = Problem),
-        (status = 409, description = "The undelete would fail.", body = Problem)))]
+    responses((status = 200, body = RestorePreview),
+        (status = 409, description = "The undelete would fail.")))]
 pub(super) async fn undelete(
     state: State<Arc<LifecycleState>>,
     ctx: ClusterContext,
@@ -87,8 +86,8 @@ pub(super) async fn undelete(
 #[utoipa::path(get, path = "/api/v1/organizations/{organization}/clusters/{cluster}/fork-preview", operation_id = "preview_fork",
     description = "Shows what a fork of this cluster would not get, and what would run a second time in it.",
     params(("organization" = String, Path), ("cluster" = String, Path), ForkParams),
-    responses((status = 200, body = RestorePreview), (status = 400, body = Problem), (status = 503, body = Problem),
-        (status = 409, description = "This state cannot be forked.", body = Problem)))]
+    responses((status = 200, body = RestorePreview),
+        (status = 409, description = "This state cannot be forked.")))]
 pub(super) async fn fork(
     state: State<Arc<LifecycleState>>,
     ctx: ClusterContext,

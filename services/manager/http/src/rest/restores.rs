@@ -9,7 +9,7 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use base_ids::OperationId;
 use fleet_model::backup::{RestoreCluster, RestoreResult, Undelete};
-use fleet_model::{Operation, OperationKind, Problem};
+use fleet_model::{Operation, OperationKind};
 use manager_core::CoreState;
 use manager_core::problem::ApiError;
 use manager_lifecycle::restore::RestoreWorkflow;
@@ -33,7 +33,7 @@ const NOT_FOUND: ApiError = ApiError::NotFound("restore");
     responses((status = 200, description = "The restore has finished within 8 s.", body = RestoreResult,
             headers(("Roadstead-Operation" = String, description = "ID of the operation"))),
         (status = 202, description = "The restore is still running. Get its result from `restores/{operation}`.", body = Operation),
-        (status = 409, description = "The backup does not contain this point or cannot be read, or another operation is running.", body = Problem)))]
+        (status = 409, description = "The backup does not contain this point or cannot be read, or another operation is running.")))]
 pub(super) async fn restore(
     state: State<Arc<LifecycleState>>,
     ctx: ClusterContext,
@@ -50,7 +50,7 @@ pub(super) async fn restore(
     responses((status = 200, description = "The object was restored within 8 s.", body = RestoreResult,
             headers(("Roadstead-Operation" = String, description = "ID of the operation"))),
         (status = 202, description = "The restore is still running. Get its result from `restores/{operation}`.", body = Operation),
-        (status = 409, description = "The backup contains no such deleted object, it cannot be restored, or another operation is running.", body = Problem)))]
+        (status = 409, description = "The backup contains no such deleted object, it cannot be restored, or another operation is running.")))]
 pub(super) async fn undelete(
     state: State<Arc<LifecycleState>>,
     ctx: ClusterContext,
@@ -68,7 +68,7 @@ pub(super) async fn undelete(
     params(("organization" = String, Path), ("cluster" = String, Path), ("operation" = String, Path)),
     responses((status = 200, description = "The restore has finished.", body = RestoreResult),
         (status = 202, description = "The restore is still running.", body = Operation),
-        (status = 409, description = "The restore has failed.", body = Problem)))]
+        (status = 409, description = "The restore has failed.")))]
 pub(super) async fn get(
     state: State<Arc<CoreState>>,
     ctx: ClusterContext,

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
+use fleet_model::Page;
 use fleet_model::cloud::RetainedVolume;
-use fleet_model::{Page, Problem};
 use manager_core::CoreState;
 use manager_core::problem::ApiError;
 use manager_lifecycle::LifecycleState;
@@ -52,7 +52,7 @@ pub(super) async fn get(
 #[utoipa::path(delete, path = "/api/v1/organizations/{organization}/retained-volumes/{provider}/{id}", operation_id = "delete_retained_volume",
     params(("organization" = String, Path), ("provider" = String, Path), ("id" = String, Path)),
     responses((status = 204, description = "The provider has accepted the deletion. The volume stays listed until it is gone."),
-        (status = 409, description = "The caller is an operator, and the admins were not notified 30 days ago.", body = Problem)))]
+        (status = 409, description = "The caller is an operator, and the admins were not notified 30 days ago.")))]
 pub(super) async fn delete(
     state: State<Arc<LifecycleState>>,
     ctx: OrganizationContext,

@@ -6,7 +6,6 @@ use std::time::Duration;
 use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
-use fleet_model::Problem;
 use fleet_model::clock::ConfirmClock;
 use fleet_model::safeguards::{ApplyBrake, Brake, EnforcedSafeguards};
 use manager_core::problem::ApiError;
@@ -69,7 +68,7 @@ pub(super) async fn release_brake(state: State<Arc<CoreState>>) -> ApiResult<Sta
 
 #[utoipa::path(post, path = "/api/v1/fleet/confirm-clock", operation_id = "confirm_clock", request_body = ConfirmClock,
     responses((status = 200, description = "Everything that has expired by this time is deleted.", body = ConfirmClock),
-        (status = 409, description = "The manager's clock differs from the caller's.", body = Problem)))]
+        (status = 409, description = "The manager's clock differs from the caller's.")))]
 pub(super) async fn confirm_clock(
     state: State<Arc<OperationsState>>,
     JsonBody(request): JsonBody<ConfirmClock>,

@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use axum::Json;
 use axum::extract::State;
-use fleet_model::Problem;
 use fleet_model::security_policy::SecurityPolicy;
 use manager_core::CoreState;
 use manager_identity::security_policy;
@@ -30,7 +29,7 @@ pub(super) async fn get(
     params(("organization" = String, Path)),
     request_body(content = SecurityPolicy, content_type = "application/merge-patch+json"),
     responses((status = 200, body = SecurityPolicy),
-        (status = 409, body = Problem, description = "The change could lock out the caller or the organization.")))]
+        (status = 409, description = "The change could lock out the caller or the organization.")))]
 pub(super) async fn update(
     state: State<Arc<CoreState>>,
     ctx: OrganizationContext,

@@ -10,7 +10,7 @@ use axum::response::{IntoResponse, Response};
 use fleet_model::sso::{
     CreateServiceAccountToken, CreateTokenExchange, ServiceAccount, UpdateServiceAccount,
 };
-use fleet_model::{CreatedToken, Page, Problem};
+use fleet_model::{CreatedToken, Page};
 use manager_core::problem::{ApiError, FieldErrors, MAX_PATCH_ATTEMPTS, concurrent_modification};
 use manager_core::{CoreState, documents};
 use manager_db::{DocumentOwner, MAX_TOKENS};
@@ -44,7 +44,7 @@ pub(super) async fn list(
 #[utoipa::path(post, path = "/api/v1/organizations/{organization}/service-accounts", operation_id = "create_service_account",
     params(("organization" = String, Path)), request_body = ServiceAccount,
     responses((status = 201, body = ServiceAccount),
-        (status = 409, body = Problem, description = "The name is taken, or an issuer cannot be used.")))]
+        (status = 409, description = "The name is taken, or an issuer cannot be used.")))]
 pub(super) async fn create(
     state: State<Arc<CoreState>>,
     ctx: OrganizationContext,
@@ -71,7 +71,7 @@ pub(super) async fn get(
     description = "Existing tokens get the new role. Exchanged tokens end if a trust rule is removed or changed.",
     params(("organization" = String, Path), ("name" = String, Path)),
     request_body(content = UpdateServiceAccount, content_type = "application/merge-patch+json"),
-    responses((status = 200, body = ServiceAccount), (status = 409, body = Problem, description = "An issuer cannot be used.")))]
+    responses((status = 200, body = ServiceAccount), (status = 409, description = "An issuer cannot be used.")))]
 pub(super) async fn update(
     state: State<Arc<CoreState>>,
     ctx: OrganizationContext,
@@ -144,8 +144,8 @@ pub(super) async fn create_token(
 #[utoipa::path(post, path = "/api/v1/token-exchanges", operation_id = "create_token_exchange", tag = "session", security(()),
     description = "Exchanges an OpenID Connect token that a service account trusts for an API token of one hour.",
     request_body = CreateTokenExchange,
-    responses((status = 201, body = CreatedToken), (status = 401, body = Problem), (status = 409, body = Problem),
-        (status = 429, body = Problem), (status = 503, body = Problem)))]
+    responses((status = 201, body = CreatedToken),
+        (status = 401, description = "The token is invalid, or the service account does not trust it.")))]
 pub(super) async fn exchange(
     state: State<Arc<IdentityState>>,
     Extension(peer): Extension<PeerAddress>,

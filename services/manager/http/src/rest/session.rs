@@ -11,8 +11,7 @@ use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use base_ids::UserId;
 use fleet_model::{
-    AcceptInvitation, ChangePassword, CreateSession, EmailAddress, Identity, Problem, SecretString, Session,
-    User,
+    AcceptInvitation, ChangePassword, CreateSession, EmailAddress, Identity, SecretString, Session, User,
 };
 use manager_core::problem::ApiError;
 use manager_core::{CoreState, changefeed, secret};
@@ -57,7 +56,7 @@ impl<S: Send + Sync> FromRequestParts<S> for SignInClient {
 #[utoipa::path(post, path = "/api/v1/sessions", request_body = CreateSession, operation_id = "create_session",
     tag = "session", security(()),
     responses((status = 201, body = Session, description = "Signed in. The session secret is also set as a cookie."),
-        (status = 401, body = Problem, description = "The credentials are wrong. If `errors` names `/totp_code`, only the second factor is missing or wrong.")))]
+        (status = 401, description = "The credentials are wrong. If `errors` names `/totp_code`, only the second factor is missing or wrong.")))]
 pub(super) async fn create(
     state: State<Arc<IdentityState>>,
     client: SignInClient,
@@ -93,7 +92,7 @@ pub(super) async fn get(caller: Caller) -> Json<Identity> {
 
 #[utoipa::path(delete, path = "/api/v1/session", operation_id = "delete_session", tag = "session",
     responses((status = 204, description = "Signed out."),
-        (status = 409, body = Problem, description = "The caller used an API token, which has no session to end.")))]
+        (status = 409, description = "The caller used an API token, which has no session to end.")))]
 pub(super) async fn delete(state: State<Arc<CoreState>>, caller: Caller) -> ApiResult<Response> {
     if caller.is_single_sign_on() {
         return super::sso::sign_out(&state, &caller).await;
@@ -110,8 +109,7 @@ pub(super) async fn delete(state: State<Arc<CoreState>>, caller: Caller) -> ApiR
 
 #[utoipa::path(put, path = "/api/v1/session/password", request_body = ChangePassword,
     operation_id = "change_password", tag = "session",
-    responses((status = 204, description = "The password is changed, and the user's other sessions are ended."),
-        (status = 403, body = Problem), (status = 409, body = Problem)))]
+    responses((status = 204, description = "The password is changed, and the user's other sessions are ended.")))]
 pub(super) async fn change_password(
     state: State<Arc<IdentityState>>,
     client: SignInClient,
@@ -138,8 +136,9 @@ pub(super) async fn change_password(
 #[utoipa::path(post, path = "/api/v1/invitations/accept", request_body = AcceptInvitation,
     operation_id = "accept_invitation", tag = "session", security(()),
     responses((status = 201, body = Session, description = "The invitation is accepted and the user is signed in."),
-        (status = 401, body = Problem), (status = 404, body = Problem),
-        (status = 422, body = Problem, description = "A name is required to create a new account.")))]
+        (status = 401, description = "The address has an account, whose password or second factor is required."),
+        (status = 404, description = "The invitation is wrong, used or expired."),
+        (status = 422, description = "A name is required to create a new account.")))]
 pub(super) async fn accept(
     state: State<Arc<IdentityState>>,
     client: SignInClient,

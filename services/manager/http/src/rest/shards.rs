@@ -5,8 +5,8 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
+use fleet_model::Page;
 use fleet_model::shard::{MoveOrganization, OrganizationShard, ShardInfo};
-use fleet_model::{Page, Problem};
 use manager_lifecycle::LifecycleState;
 use manager_operations::shards;
 
@@ -16,7 +16,7 @@ use super::body::JsonBody;
 use super::extract::{PageQuery, page};
 
 #[utoipa::path(get, path = "/api/v1/fleet/shards", operation_id = "list_shards", tag = "fleet", params(PageQuery),
-    responses((status = 200, body = Page<ShardInfo>), (status = 404, body = Problem)))]
+    responses((status = 200, body = Page<ShardInfo>)))]
 pub(super) async fn list(
     state: State<Arc<LifecycleState>>,
     query: PageQuery,
@@ -40,7 +40,7 @@ pub(super) async fn organization_shard(
 #[utoipa::path(post, path = "/api/v1/organizations/{organization}/move", operation_id = "move_organization",
     tag = "fleet", params(("organization" = String, Path)), request_body = MoveOrganization,
     responses((status = 202, description = "New clusters start in the shard. The others move there while they serve.", body = OrganizationShard),
-        (status = 409, description = "The shard does not exist, or has no shared cell.", body = Problem)))]
+        (status = 409, description = "The shard does not exist, or has no shared cell.")))]
 pub(super) async fn move_organization(
     state: State<Arc<LifecycleState>>,
     ctx: OrganizationContext,

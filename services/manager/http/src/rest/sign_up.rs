@@ -8,7 +8,7 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use fleet_model::accounts::{ConfirmSignUp, CreateEmailLink, EmailLinkReceipt, SignUpPolicy};
 use fleet_model::sign_up::{PendingSignUp, SignUpDecision};
-use fleet_model::{Page, Problem, Session};
+use fleet_model::{Page, Session};
 use manager_core::CoreState;
 use manager_core::problem::ApiError;
 use manager_db::LinkPurpose;
@@ -38,7 +38,7 @@ pub(super) async fn policy(state: State<Arc<CoreState>>) -> Json<SignUpPolicy> {
 #[utoipa::path(post, path = "/api/v1/sign-ups", request_body = CreateEmailLink, operation_id = "create_sign_up",
     tag = "accounts",
     responses((status = 202, body = EmailLinkReceipt, description = "A link was sent. Nothing exists until it is used."),
-        (status = 403, body = Problem, description = "Sign-up is turned off.")))]
+        (status = 403, description = "Sign-up is turned off.")))]
 pub(super) async fn start(
     state: State<Arc<CoreState>>,
     client: SignInClient,
@@ -55,10 +55,11 @@ pub(super) async fn start(
     operation_id = "confirm_sign_up", tag = "accounts",
     responses((status = 201, body = Session, description = "The organization exists, and its admin is signed in."),
         (status = 202, body = PendingSignUp, description = "An operator must approve the sign-up. The decision is sent by email."),
-        (status = 401, body = Problem, description = "The address has an account, whose password or second factor is required."),
-        (status = 403, body = Problem, description = "Sign-up is turned off."), (status = 404, body = Problem),
-        (status = 409, body = Problem, description = "The name is taken, the mailbox has reached its limit, or too many sign-ups wait for approval."),
-        (status = 422, body = Problem, description = "A name is required to create a new account.")))]
+        (status = 401, description = "The address has an account, whose password or second factor is required."),
+        (status = 403, description = "Sign-up is turned off."),
+        (status = 404, description = "The code is wrong, used or expired."),
+        (status = 409, description = "The name is taken, the mailbox has reached its limit, or too many sign-ups wait for approval."),
+        (status = 422, description = "A name is required to create a new account.")))]
 pub(super) async fn confirm(
     state: State<Arc<IdentityState>>,
     client: SignInClient,
@@ -93,7 +94,7 @@ pub(super) async fn list_pending(
 #[utoipa::path(post, path = "/api/v1/fleet/sign-ups/{name}/approve", operation_id = "approve_sign_up",
     tag = "accounts", params(("name" = String, Path, description = "Name of the requested organization")),
     responses((status = 200, body = SignUpDecision, description = "The organization exists, with the plan `sign-up`."),
-        (status = 409, body = Problem, description = "The name was taken, or the person's account was erased, in the meantime.")))]
+        (status = 409, description = "The name was taken, or the person's account was erased, in the meantime.")))]
 pub(super) async fn approve(
     state: State<Arc<CoreState>>,
     Path(name): Path<String>,

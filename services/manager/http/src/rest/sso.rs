@@ -12,8 +12,8 @@ use axum::http::header::{CACHE_CONTROL, COOKIE, HOST, LOCATION, REFERRER_POLICY,
 use axum::http::{HeaderMap, StatusCode, Uri};
 use axum::response::{AppendHeaders, IntoResponse, Response};
 use base_ids::Slug;
+use fleet_model::SecretString;
 use fleet_model::sso::{CliCode, CliCredential, CreateCliCode, IdentityProvider, RedeemCliCode};
-use fleet_model::{Problem, SecretString};
 use manager_core::CoreState;
 use manager_core::problem::ApiError;
 use manager_identity::IdentityState;
@@ -44,8 +44,8 @@ pub(super) async fn get_provider(
      Browsers sign in at `/api/v1/sso/{organization}/start`.",
     params(("organization" = String, Path)),
     request_body(content = IdentityProvider, content_type = "application/merge-patch+json"),
-    responses((status = 200, body = IdentityProvider), (status = 422, body = Problem),
-        (status = 409, body = Problem, description = "The issuer cannot be used.")))]
+    responses((status = 200, body = IdentityProvider),
+        (status = 409, description = "The issuer cannot be used.")))]
 pub(super) async fn update_provider(
     state: State<Arc<CoreState>>,
     ctx: OrganizationContext,
@@ -167,7 +167,8 @@ pub(super) async fn create_cli_code(
 }
 
 #[utoipa::path(post, path = "/api/v1/cli-sign-ins", operation_id = "redeem_cli_code", tag = "session", security(()),
-    request_body = RedeemCliCode, responses((status = 201, body = CliCredential), (status = 401, body = Problem)))]
+    request_body = RedeemCliCode, responses((status = 201, body = CliCredential),
+        (status = 401, description = "The code is wrong or expired, or the verifier does not match.")))]
 pub(super) async fn redeem_cli_code(
     state: State<Arc<CoreState>>,
     JsonBody(request): JsonBody<RedeemCliCode>,

@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use axum::Json;
 use axum::extract::{Path, State};
+use fleet_model::Cluster;
 use fleet_model::store::{
     QuotaUsage, RewrapKeys, RewrapKeysResult, RotateKeyResult, StorageStatus, UpdateStorage,
 };
-use fleet_model::{Cluster, Problem};
 use fleet_rpc::{RewrapKeysRequest, RotateDataKeyRequest, StoreRequest};
 use futures::future::join_all;
 use manager_core::problem::{ApiError, FieldErrors};
@@ -23,7 +23,7 @@ use super::body::{JsonBody, JsonBodyOrDefault};
 
 #[utoipa::path(get, path = "/api/v1/organizations/{organization}/clusters/{cluster}/storage", operation_id = "get_storage",
     params(("organization" = String, Path), ("cluster" = String, Path)),
-    responses((status = 200, description = "The cluster's storage usage, quota and alarms.", body = StorageStatus), (status = 503, body = Problem)))]
+    responses((status = 200, description = "The cluster's storage usage, quota and alarms.", body = StorageStatus)))]
 pub(super) async fn get(
     state: State<Arc<LifecycleState>>,
     ctx: ClusterContext,
@@ -33,7 +33,7 @@ pub(super) async fn get(
 
 #[utoipa::path(patch, path = "/api/v1/organizations/{organization}/clusters/{cluster}/storage", operation_id = "update_storage",
     params(("organization" = String, Path), ("cluster" = String, Path)), request_body = UpdateStorage,
-    responses((status = 200, description = "The new quota is in effect.", body = StorageStatus), (status = 503, body = Problem)))]
+    responses((status = 200, description = "The new quota is in effect.", body = StorageStatus)))]
 pub(super) async fn update(
     state: State<Arc<LifecycleState>>,
     ctx: ClusterContext,
@@ -61,7 +61,7 @@ pub(super) async fn update(
 #[utoipa::path(post, path = "/api/v1/organizations/{organization}/clusters/{cluster}/storage/rotate-key", operation_id = "rotate_data_key",
     params(("organization" = String, Path), ("cluster" = String, Path)),
     responses((status = 200, description = "Every replica is encrypted with a new data key.", body = RotateKeyResult),
-        (status = 503, description = "A replica did not finish the rotation. No data is lost, and it is safe to retry.", body = Problem)))]
+        (status = 503, description = "A replica did not finish the rotation. No data is lost, and it is safe to retry.")))]
 pub(super) async fn rotate_key(
     state: State<Arc<LifecycleState>>,
     ctx: ClusterContext,
@@ -88,8 +88,7 @@ pub(super) async fn rotate_key(
 
 #[utoipa::path(post, path = "/api/v1/cells/{cell}/rewrap", operation_id = "rewrap_keys",
     params(("cell" = String, Path)), request_body = Option<RewrapKeys>,
-    responses((status = 200, description = "The result of rewrapping data keys with the newest key-encryption key.", body = RewrapKeysResult),
-        (status = 404, body = Problem), (status = 503, body = Problem)))]
+    responses((status = 200, description = "The result of rewrapping data keys with the newest key-encryption key.", body = RewrapKeysResult)))]
 pub(super) async fn rewrap(
     state: State<Arc<LifecycleState>>,
     Path(name): Path<String>,

@@ -6,7 +6,7 @@ use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
 use axum::{Extension, Json};
 use base_ids::Slug;
-use fleet_model::{ApiToken, CreateToken, CreatedToken, Organization, Page, Problem, Role};
+use fleet_model::{ApiToken, CreateToken, CreatedToken, Organization, Page, Role};
 use manager_billing::BillingState;
 use manager_billing::subscriptions::{self, RequestKind};
 use manager_core::CoreState;
@@ -29,7 +29,8 @@ pub(super) struct OrganizationQuery {
 }
 
 #[utoipa::path(get, path = "/api/v1/tokens", params(PageQuery, OrganizationQuery), operation_id = "list_tokens",
-    tag = "tokens", responses((status = 200, body = Page<ApiToken>), (status = 404, body = Problem)))]
+    tag = "tokens", responses((status = 200, body = Page<ApiToken>),
+        (status = 404, description = "The organization does not exist or is not visible to the caller.")))]
 pub(super) async fn list(
     state: State<Arc<CoreState>>,
     caller: Caller,
@@ -49,7 +50,8 @@ pub(super) async fn list(
 }
 
 #[utoipa::path(post, path = "/api/v1/tokens", request_body = CreateToken, operation_id = "create_token",
-    tag = "tokens", responses((status = 201, body = CreatedToken), (status = 404, body = Problem)))]
+    tag = "tokens", responses((status = 201, body = CreatedToken),
+        (status = 404, description = "The organization or the cluster does not exist or is not visible to the caller.")))]
 pub(super) async fn create(
     state: State<Arc<CoreState>>,
     State(billing): State<Arc<BillingState>>,
@@ -150,7 +152,7 @@ pub(super) async fn create(
 
 #[utoipa::path(get, path = "/api/v1/tokens/{token}", params(("token" = String, Path)),
     operation_id = "get_token", tag = "tokens",
-    responses((status = 200, body = ApiToken), (status = 404, body = Problem)))]
+    responses((status = 200, body = ApiToken)))]
 pub(super) async fn get(
     state: State<Arc<CoreState>>,
     caller: Caller,
@@ -161,7 +163,7 @@ pub(super) async fn get(
 }
 
 #[utoipa::path(delete, path = "/api/v1/tokens/{token}", params(("token" = String, Path)),
-    operation_id = "delete_token", tag = "tokens", responses((status = 204), (status = 404, body = Problem)))]
+    operation_id = "delete_token", tag = "tokens", responses((status = 204)))]
 pub(super) async fn delete(
     state: State<Arc<CoreState>>,
     caller: Caller,

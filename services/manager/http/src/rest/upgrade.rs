@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use axum::Json;
 use axum::extract::{Path, State};
-use fleet_model::Problem;
 use fleet_model::upgrade::{CellStopCheck, FleetFormat};
 use manager_core::problem::ApiError;
 use manager_operations::{OperationsState, upgrade};
@@ -19,7 +18,7 @@ pub(super) async fn format(state: State<Arc<OperationsState>>) -> ApiResult<Json
 
 #[utoipa::path(post, path = "/api/v1/fleet/finalize", operation_id = "finalize_upgrade",
     responses((status = 200, description = "The fleet writes the newest format that its members support. This cannot be undone.", body = FleetFormat),
-        (status = 409, description = "Some members run an older version or are offline.", body = Problem)))]
+        (status = 409, description = "Some members run an older version or are offline.")))]
 pub(super) async fn finalize(state: State<Arc<OperationsState>>) -> ApiResult<Json<FleetFormat>> {
     upgrade::finalize(&state).await.map(Json)
 }

@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use axum::Json;
 use axum::extract::State;
-use fleet_model::Problem;
 use fleet_model::usage::ClusterUsage;
 use manager_core::problem::ApiError;
 use manager_identity::cluster_access::AccessScope;
@@ -16,7 +15,7 @@ use super::access::ClusterContext;
 #[utoipa::path(get, path = "/api/v1/organizations/{organization}/clusters/{cluster}/usage", operation_id = "get_usage",
     params(("organization" = String, Path), ("cluster" = String, Path)),
     responses((status = 200, description = "The cluster's limits, usage and heaviest clients. A hibernated cluster is not woken.", body = ClusterUsage),
-        (status = 503, description = "No replica responded.", body = Problem)))]
+        (status = 503, description = "No replica responded.")))]
 pub(super) async fn get(
     state: State<Arc<LifecycleState>>,
     ctx: ClusterContext,

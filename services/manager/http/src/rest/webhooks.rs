@@ -8,7 +8,7 @@ use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use fleet_model::webhook::{CreateWebhook, UpdateWebhook, Webhook};
-use fleet_model::{Page, Problem, SecretString};
+use fleet_model::{Page, SecretString};
 use manager_core::encrypted_secret::EncryptedSecret;
 use manager_core::problem::{ApiError, FieldErrors};
 use manager_core::{CoreState, documents};
@@ -54,8 +54,8 @@ pub(super) async fn list(
 #[utoipa::path(post, path = "/api/v1/organizations/{organization}/webhooks", operation_id = "create_webhook",
     params(("organization" = String, Path)), request_body = CreateWebhook,
     responses((status = 201, description = "The webhook with its secret, which cannot be retrieved again.", body = Webhook),
-        (status = 409, description = "The name is in use, or the organization has 10 webhooks.", body = Problem),
-        (status = 422, description = "The URL's address is not allowed.", body = Problem)))]
+        (status = 409, description = "The name is in use, or the organization has 10 webhooks."),
+        (status = 422, description = "The URL's address is not allowed.")))]
 pub(super) async fn create(
     state: State<Arc<CoreState>>,
     ctx: OrganizationContext,
@@ -99,7 +99,7 @@ pub(super) async fn get(
     params(("organization" = String, Path), ("name" = String, Path)),
     request_body(content = UpdateWebhook, content_type = "application/merge-patch+json"),
     responses((status = 200, body = Webhook),
-        (status = 422, description = "The URL's address is not allowed.", body = Problem)))]
+        (status = 422, description = "The URL's address is not allowed.")))]
 pub(super) async fn update(
     state: State<Arc<CoreState>>,
     ctx: OrganizationContext,

@@ -65,7 +65,8 @@ fn every_operation_is_described_completely() {
         }
 
         for (status, response) in responses {
-            assert!(response["description"].is_string(), "{label} {status}: no description");
+            let description = response["description"].as_str().unwrap_or_default();
+            assert!(!description.is_empty(), "{label} {status}: no description");
             if status.starts_with(['4', '5']) {
                 let content = response["content"].as_object().unwrap();
                 assert_eq!(

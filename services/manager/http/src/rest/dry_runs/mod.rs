@@ -15,7 +15,7 @@ use axum::Json;
 use axum::extract::State;
 use fleet_model::dry_run::{ChangeImpact, DisruptionQuery, DryRun};
 use fleet_model::{
-    Cluster, ClusterQuery, ClusterState, MachineAction, NodePool, NodePoolState, Problem, UpdateCluster,
+    Cluster, ClusterQuery, ClusterState, MachineAction, NodePool, NodePoolState, UpdateCluster,
     UpdateNodePool,
 };
 use manager_core::problem::ApiError;
@@ -38,7 +38,7 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(6);
      and refuses an invalid change with the same error. It does not wake the cluster.",
     params(("organization" = String, Path), ("cluster" = String, Path)), request_body = DryRun,
     responses((status = 200, body = ChangeImpact),
-        (status = 409, description = "The change would be refused in the current state.", body = Problem)))]
+        (status = 409, description = "The change would be refused in the current state.")))]
 pub(super) async fn create(
     state: State<Arc<LifecycleState>>,
     ctx: ClusterContext,
