@@ -32,13 +32,13 @@ use api_scheduling::SchedulerConfiguration;
 use base_clock::Timestamp;
 use base_ids::NodePoolId;
 use cloud_controllers::{
-    DesiredCloudState, LedgerError, MachineChoice, NodePoolSpec, PoolControl, WatchUpdate, list_and_watch,
-    pool_reference,
+    DesiredCloudState, LedgerError, MachineChoice, NodePoolSpec, PoolControl, pool_reference,
 };
 use cloud_interface::{MachinePrices, ProviderDescription};
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::{BoxStream, SelectAll};
+use tenant_client::{WatchUpdate, list_and_watch};
 
 use self::daemons::DaemonDryRuns;
 use self::objects::{ClusterObjects, ObservedPod, PODS, SECONDARY_WATCHES, WatchedKind};

@@ -8,16 +8,14 @@ use std::sync::Arc;
 use api_machinery::{Gvk, Gvr, LabelSelector, Object, steps};
 use api_scheduling::{NodeProperties, OwnerSelectors, PodInfo, SchedulerCache, SchedulerConfiguration};
 use base_clock::Timestamp;
-use cloud_controllers::{
-    POOL_MARKS_ANNOTATION, SAFE_TO_EVICT, SCALE_DOWN_DISABLED, WatchUpdate, needs_eviction,
-};
+use cloud_controllers::{POOL_MARKS_ANNOTATION, SAFE_TO_EVICT, SCALE_DOWN_DISABLED, needs_eviction};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::api::storage::v1::{
     CSIDriver, CSINode, CSINodeDriver, CSIStorageCapacity, StorageClass, VolumeAttachment,
 };
 use serde::de::DeserializeOwned;
-use tenant_client::WatchEvent;
+use tenant_client::{WatchEvent, WatchUpdate};
 
 pub(crate) const PODS: Gvr = Gvr::core("pods");
 
@@ -256,7 +254,7 @@ impl ClusterObjects {
     /// Applies a list or an event. Returns true if it may change the plan.
     pub(crate) async fn apply(&mut self, kind: WatchedKind, update: WatchUpdate) -> bool {
         match update {
-            WatchUpdate::Listed(items) => {
+            WatchUpdate::Listed { items, .. } => {
                 self.others.insert(kind, BTreeMap::new());
                 match kind {
                     WatchedKind::Pods => self.pods.clear(),

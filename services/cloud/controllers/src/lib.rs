@@ -19,12 +19,12 @@ mod boot_logs;
 mod drain;
 mod history;
 mod ledger;
-mod list_watch;
 mod machines;
 mod metrics;
 mod model;
 mod networks;
 mod node_marks;
+mod parse;
 mod placement;
 mod pool_control;
 mod pool_status;
@@ -42,7 +42,6 @@ pub use ledger::{
     CloudLedger, DeletedResource, DrainStage, LedgerEntry, LedgerError, LedgerPhase, LedgerResource,
     MachineMaintenance, MachinePlacement, NodeDrain,
 };
-pub use list_watch::{WatchUpdate, list_and_watch};
 pub use machines::{CancellableScaleDown, LocalVolume, pool_reference};
 pub use metrics::{CloudMetrics, LabeledCounter};
 pub use model::{

@@ -23,18 +23,18 @@ use futures::stream::{BoxStream, FuturesUnordered, StreamExt};
 use parking_lot::Mutex;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
-use tenant_client::{EventRecorder, SharedApi, WatchEvent};
+use tenant_client::{EventRecorder, SharedApi, WatchEvent, WatchUpdate, list_and_watch};
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::history::{PoolError, PoolHistory};
 use crate::ledger::{CloudLedger, LedgerEntry, LedgerError, LedgerResource};
-use crate::list_watch::{RELIST_BACKOFF, WatchUpdate, list_and_watch, parse_each};
 use crate::metrics::CloudMetrics;
 use crate::model::{
     BalancerStatus, CloudStatus, DesiredCloudState, JoinTokens, NodePoolSpec, NodeView, PoolCondition,
     PoolStatus, ProviderRegistry,
 };
+use crate::parse::parse_each;
 use crate::pool_control::PoolControl;
 use crate::pools::{MachineListing, PlanInputs};
 use crate::preview::{self, MachineDisruption, ProposedChange};
@@ -52,6 +52,10 @@ const SERVICE_CONTROLLER: &str = "service-controller";
 /// Backoff for failed jobs. The maximum is short, so that a fix by the user takes effect soon.
 const BACKOFF: ExponentialBackoff =
     ExponentialBackoff { initial: Duration::from_millis(500), max: Duration::from_secs(60) };
+
+/// Backoff for loading the ledger.
+const LEDGER_BACKOFF: ExponentialBackoff =
+    ExponentialBackoff { initial: Duration::from_millis(200), max: Duration::from_secs(30) };
 
 /// Maximum concurrent jobs per cluster, so that a cluster with a thousand machines does not overload a
 /// provider.
@@ -576,7 +580,7 @@ async fn read_ledger(context: &CloudContext) {
                     error = %base_error::chain(&error),
                     "failed to load the ledger; will retry"
                 );
-                tokio::time::sleep(RELIST_BACKOFF.after(failures)).await;
+                tokio::time::sleep(LEDGER_BACKOFF.after(failures)).await;
             }
         }
     }
@@ -665,7 +669,7 @@ impl CloudRunner {
             };
 
             match update {
-                WatchUpdate::Listed(_) => {
+                WatchUpdate::Listed { .. } => {
                     let previous = std::mem::take(&mut state.services);
                     listed.into_iter().for_each(|view| apply_service(&mut state, view));
                     state.services_synced = true;
@@ -698,7 +702,7 @@ impl CloudRunner {
             let mut state = self.shared.state.lock();
             let mut changed: BTreeSet<String> = BTreeSet::new();
             match update {
-                WatchUpdate::Listed(_) => {
+                WatchUpdate::Listed { .. } => {
                     let listed_nodes: BTreeMap<String, NodeView> =
                         listed.into_iter().map(|item| (item.name.clone(), item)).collect();
                     let previous = std::mem::replace(&mut state.nodes, listed_nodes);

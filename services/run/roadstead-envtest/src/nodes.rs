@@ -9,11 +9,12 @@ use std::time::Duration;
 use api_machinery::{Document, FieldSelector, Gvr, Object, Status};
 use api_simulation::{PodAction, true_condition};
 use base_clock::{SharedClock, rfc3339, rfc3339_micro};
-use futures::TryStreamExt;
+use futures::StreamExt;
 use serde_json::{Value, json};
 use tenant_apiserver::ControlPlane;
 use tenant_client::{
-    CreateOptions, DeleteOptions, ListOptions, PatchRequest, SharedApi, UserInfo, WatchEvent, WatchOptions,
+    CreateOptions, DeleteOptions, ListOptions, PatchRequest, ResourceWatcher, SharedApi, UserInfo,
+    WatchEvent, WatchUpdate,
 };
 
 const NODES: Gvr = Gvr::core("nodes");
@@ -116,20 +117,17 @@ impl SimulatedNode {
 
     async fn follow_pods(&mut self) -> Result<(), Status> {
         let fields = FieldSelector { terms: vec![("spec.nodeName".to_owned(), self.name.clone(), true)] };
-        let list =
-            self.api.list(&PODS, ListOptions { fields: fields.clone(), ..ListOptions::default() }).await?;
+        let options = ListOptions { fields, ..ListOptions::default() };
+        let mut updates = ResourceWatcher::new(self.api.clone(), (PODS, options));
+        while let Some(((), update)) = updates.next().await {
+            // A webhook that refuses one pod must not hold up the others.
+            let mut result = Ok(());
+            for pod in update.listed() {
+                result = result.and(self.sync_pod(pod).await);
+            }
+            result?;
 
-        // A webhook that refuses one pod must not hold up the others.
-        let mut result = Ok(());
-        for pod in &list.items {
-            result = result.and(self.sync_pod(pod).await);
-        }
-        result?;
-
-        let options = WatchOptions { fields, after: list.revision, ..WatchOptions::default() };
-        let mut events = self.api.watch(&PODS, options).await?;
-        while let Some(event) = events.try_next().await? {
-            if let WatchEvent::Added(pod) | WatchEvent::Modified(pod) = event {
+            if let WatchUpdate::Event(WatchEvent::Added(pod) | WatchEvent::Modified(pod)) = update {
                 self.sync_pod(&pod).await?;
             }
         }

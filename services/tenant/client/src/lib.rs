@@ -12,6 +12,7 @@ pub mod fake;
 mod identity;
 pub mod lease;
 mod recorder;
+mod watcher;
 
 pub use api::{
     AggregatedApis, AggregatedResource, ApiClient, CreateOptions, DeleteOptions, ListOptions, ObjectList,
@@ -23,3 +24,4 @@ pub use identity::{
     SharedAuthorizer, UserInfo,
 };
 pub use recorder::EventRecorder;
+pub use watcher::{ResourceWatcher, WatchTarget, WatchUpdate, list_and_watch};

@@ -23,7 +23,8 @@ use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, SelectAll, StreamExt};
 use futures::{FutureExt, Stream};
 use tenant_client::{
-    AggregatedApis, AggregatedResource, EventRecorder, SharedApi, UserInfo, WatchEvent, lease,
+    AggregatedApis, AggregatedResource, EventRecorder, ResourceWatcher, SharedApi, UserInfo, WatchEvent,
+    WatchUpdate, lease,
 };
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
@@ -36,7 +37,7 @@ use crate::controller::{ActionResult, ChangeKind, ClockReading, Controller, Obje
 use crate::convert;
 use crate::pending_work::{PendingWork, PendingWorkProbe, TimerKind};
 use crate::runner::{CertificateSigner, PlanJob, PlanOutcome};
-use crate::source::{ResourceWatcher, WatchTarget, WatcherEvent};
+use crate::source::{SourceResource, WatchSource};
 
 /// The settings of one tenant's controllers. Start with [`ControllerManagerConfig::new`] and override the
 /// fields that differ.
@@ -189,7 +190,7 @@ impl ControllerManager {
 /// Returns the client of the component with the given name.
 type ApiFactory = Box<dyn Fn(&str) -> SharedApi + Send>;
 
-type WatcherSet = SelectAll<ResourceWatcher>;
+type WatcherSet = SelectAll<ResourceWatcher<WatchSource>>;
 
 struct ControllerSlot {
     controller: Box<dyn Controller>,
@@ -240,7 +241,7 @@ struct ControllerSupervisor {
     /// The stop flags of the watchers of custom and aggregated resources.
     stop_flags: HashMap<ResourceId, Arc<AtomicBool>>,
     /// Watchers that have not yet been added to the event loop.
-    new_watchers: Vec<ResourceWatcher>,
+    new_watchers: Vec<ResourceWatcher<WatchSource>>,
     cache: InformerCache,
     catalog: Arc<ResourceCatalog>,
     api_for: ApiFactory,
@@ -328,8 +329,9 @@ impl ControllerSupervisor {
         for id in self.catalog.ids() {
             if !self.subscribers[usize::from(id.0)].is_empty() {
                 let list_permits = self.builtin_list_permits.clone();
-                let resource = WatchTarget::BuiltIn(self.catalog.clone());
-                watchers.push(ResourceWatcher::new(client.clone(), resource, id, list_permits));
+                let resource = SourceResource::BuiltIn(self.catalog.clone());
+                watchers
+                    .push(ResourceWatcher::new(client.clone(), WatchSource { id, resource, list_permits }));
             }
         }
 
@@ -438,9 +440,9 @@ impl ControllerSupervisor {
         }
     }
 
-    async fn handle_watcher_event(&mut self, id: ResourceId, event: WatcherEvent) {
+    async fn handle_watcher_event(&mut self, id: ResourceId, event: WatchUpdate) {
         match event {
-            WatcherEvent::Listed { revision, items } => {
+            WatchUpdate::Listed { revision, items } => {
                 for removed in self.cache.observe_list(id, revision, &items) {
                     self.notify_controllers(id, ChangeKind::Deleted, &removed, Some(&removed)).await;
                 }
@@ -455,14 +457,14 @@ impl ControllerSupervisor {
                     }
                 }
             }
-            WatcherEvent::Event(WatchEvent::Added(object) | WatchEvent::Modified(object)) => {
+            WatchUpdate::Event(WatchEvent::Added(object) | WatchEvent::Modified(object)) => {
                 self.observe(id, &object).await
             }
-            WatcherEvent::Event(WatchEvent::Deleted(object)) => {
+            WatchUpdate::Event(WatchEvent::Deleted(object)) => {
                 let old = self.cache.observe_deletion(id, &object);
                 self.notify_controllers(id, ChangeKind::Deleted, &object, old.as_ref()).await;
             }
-            WatcherEvent::Event(WatchEvent::Bookmark(revision)) => self.cache.observe_bookmark(id, revision),
+            WatchUpdate::Event(WatchEvent::Bookmark(revision)) => self.cache.observe_bookmark(id, revision),
         }
 
         if self.aggregated.contains(&id) {
@@ -576,8 +578,8 @@ impl ControllerSupervisor {
         if origin == ResourceOrigin::Aggregated {
             self.aggregated.insert(id);
         }
-        let resource = WatchTarget::Added { gvr: Box::new(self.catalog.get(id).gvr.clone()), stopped };
-        self.new_watchers.push(ResourceWatcher::new(api, resource, id, list_permits));
+        let resource = SourceResource::Added { gvr: Box::new(self.catalog.get(id).gvr.clone()), stopped };
+        self.new_watchers.push(ResourceWatcher::new(api, WatchSource { id, resource, list_permits }));
     }
 
     async fn stop_watching(&mut self, plural: &str, group: &str, origin: ResourceOrigin) {

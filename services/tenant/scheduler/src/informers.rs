@@ -3,14 +3,10 @@
 //! For example, a cluster whose pods have no volumes does not watch volumes. An idle cluster needs three
 //! watches, plus one for its configuration.
 
-use std::sync::Arc;
-use std::time::Duration;
-
-use api_machinery::{FieldSelector, Gvr, Object, Status};
+use api_machinery::{FieldSelector, Gvr};
 use api_scheduling::{DeviceKind, SchedulerConfiguration, StorageKind};
-use base_backoff::ExponentialBackoff;
-use futures::stream::{BoxStream, SelectAll, StreamExt};
-use tenant_client::{ListOptions, SharedApi, WatchEvent, WatchOptions, WatchStream};
+use futures::stream::{SelectAll, StreamExt};
+use tenant_client::{ListOptions, ResourceWatcher, SharedApi, WatchTarget, WatchUpdate};
 
 /// Namespace and name of the ConfigMap with a KubeSchedulerConfiguration.
 pub(crate) const CONFIGURATION: (&str, &str) = SchedulerConfiguration::CONFIG_MAP;
@@ -68,16 +64,6 @@ impl WatchedResource {
             WatchedResource::Devices(DeviceKind::Claims) => crate::claims::CLAIMS,
         }
     }
-    /// Returns the namespace and field selector to watch. Only the configuration is restricted, to a single
-    /// object.
-    fn scope(self) -> (Option<String>, FieldSelector) {
-        if self != WatchedResource::Configuration {
-            return (None, FieldSelector::default());
-        }
-        let (namespace, name) = CONFIGURATION;
-        let fields = FieldSelector::parse(&format!("metadata.name={name}")).unwrap_or_default();
-        (Some(namespace.to_owned()), fields)
-    }
     /// Returns the kind name of a resource whose selector groups pods for default spreading.
     pub fn owner_kind(self) -> &'static str {
         match self {
@@ -98,14 +84,31 @@ impl WatchedResource {
     }
 }
 
-pub(crate) enum InformerEvent {
-    Listed(Vec<Arc<Object>>),
-    Event(WatchEvent),
+impl WatchTarget for WatchedResource {
+    type Key = WatchedResource;
+
+    fn key(&self) -> WatchedResource {
+        *self
+    }
+    /// Only the configuration is restricted, to a single object.
+    fn request(&self) -> (Gvr, ListOptions) {
+        let mut options = ListOptions::default();
+        if *self == WatchedResource::Configuration {
+            let (namespace, name) = CONFIGURATION;
+            options.namespace = Some(namespace.to_owned());
+            options.fields = FieldSelector::parse(&format!("metadata.name={name}")).unwrap_or_default();
+        }
+        (self.gvr(), options)
+    }
+    /// If the scheduler's permission to read its configuration was removed, it uses the defaults.
+    fn is_optional(&self) -> bool {
+        *self == WatchedResource::Configuration
+    }
 }
 
 #[derive(Default)]
 pub(crate) struct InformerSet {
-    streams: SelectAll<BoxStream<'static, (WatchedResource, InformerEvent)>>,
+    streams: SelectAll<ResourceWatcher<WatchedResource>>,
     /// The started informers, each with a flag that is true once its first list has arrived.
     started: Vec<(WatchedResource, bool)>,
 }
@@ -117,7 +120,7 @@ impl InformerSet {
             return *listed;
         }
         self.started.push((resource, false));
-        self.streams.push(list_and_watch(api.clone(), resource).map(move |event| (resource, event)).boxed());
+        self.streams.push(ResourceWatcher::new(api.clone(), resource));
         false
     }
     /// Returns true if all started informers have synced.
@@ -130,94 +133,7 @@ impl InformerSet {
         let entry = self.started.iter_mut().find(|(started, _)| *started == resource);
         entry.is_some_and(|(_, listed)| std::mem::replace(listed, true))
     }
-    pub async fn next(&mut self) -> Option<(WatchedResource, InformerEvent)> {
+    pub async fn next(&mut self) -> Option<(WatchedResource, WatchUpdate)> {
         self.streams.next().await
     }
-}
-
-enum InformerState {
-    List,
-    Stopped,
-    Watch(u64),
-    Follow(WatchStream, u64),
-}
-
-const RETRY_BACKOFF: ExponentialBackoff =
-    ExponentialBackoff { initial: Duration::from_millis(100), max: Duration::from_secs(30) };
-
-/// Lists and watches one resource forever, with retries.
-fn list_and_watch(api: SharedApi, resource: WatchedResource) -> impl futures::Stream<Item = InformerEvent> {
-    let (namespace, fields) = resource.scope();
-    futures::stream::unfold((InformerState::List, 0u32), move |(mut step, mut failures)| {
-        let api = api.clone();
-        let gvr = resource.gvr();
-        let list =
-            ListOptions { namespace: namespace.clone(), fields: fields.clone(), ..ListOptions::default() };
-        let watch =
-            WatchOptions { namespace: namespace.clone(), fields: fields.clone(), ..WatchOptions::default() };
-
-        async move {
-            loop {
-                let failed = match step {
-                    InformerState::List => match api.list(&gvr, list.clone()).await {
-                        Ok(list) => {
-                            return Some((
-                                InformerEvent::Listed(list.items),
-                                (InformerState::Watch(list.revision), 0),
-                            ));
-                        }
-                        // If the scheduler's permission to read its configuration was removed, use the
-                        // defaults.
-                        Err(status) if status.code == 403 && resource == WatchedResource::Configuration => {
-                            return Some((InformerEvent::Listed(Vec::new()), (InformerState::Stopped, 0)));
-                        }
-                        Err(status) => (InformerState::List, status),
-                    },
-                    InformerState::Stopped => return None,
-                    InformerState::Watch(after) => {
-                        match api.watch(&gvr, WatchOptions { after, ..watch.clone() }).await {
-                            Ok(stream) => {
-                                step = InformerState::Follow(stream, after);
-                                continue;
-                            }
-                            Err(status) if status.code == 410 => {
-                                step = InformerState::List;
-                                continue;
-                            }
-                            Err(status) => (InformerState::Watch(after), status),
-                        }
-                    }
-                    InformerState::Follow(mut stream, after) => match stream.next().await {
-                        Some(Ok(event)) => {
-                            let after = match &event {
-                                WatchEvent::Added(object)
-                                | WatchEvent::Modified(object)
-                                | WatchEvent::Deleted(object) => object.header.revision.max(after),
-                                WatchEvent::Bookmark(revision) => after.max(*revision),
-                            };
-                            return Some((
-                                InformerEvent::Event(event),
-                                (InformerState::Follow(stream, after), 0),
-                            ));
-                        }
-                        Some(Err(status)) if status.code == 410 => {
-                            step = InformerState::List;
-                            continue;
-                        }
-                        Some(Err(status)) => (InformerState::Watch(after), status),
-                        None => (InformerState::Watch(after), Status::timeout("the watch ended")),
-                    },
-                };
-
-                failures = failures.saturating_add(1);
-                tracing::debug!(
-                    resource = %gvr,
-                    error = %base_error::chain(&failed.1),
-                    "failed to list or watch; retrying"
-                );
-                tokio::time::sleep(RETRY_BACKOFF.after(failures)).await;
-                step = failed.0;
-            }
-        }
-    })
 }

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use tenant_client::{CreateOptions, DeleteOptions, ListOptions, PatchRequest, SharedApi};
 
 use super::plan::{DrainedPod, PodGroup};
-use crate::list_watch::parse_each;
+use crate::parse::parse_each;
 use crate::runner::{PERSISTENT_VOLUMES, PODS};
 
 const ATTACHMENTS: Gvr = Gvr::new("storage.k8s.io", "v1", "volumeattachments");

@@ -9,7 +9,7 @@ use api_machinery::{Gvr, Object, Status};
 use tenant_client::{ListOptions, SharedApi};
 
 use super::objects::is_ready;
-use crate::list_watch::parse_each;
+use crate::parse::parse_each;
 use crate::runner::PODS;
 
 /// A Ready pod that is not being deleted.

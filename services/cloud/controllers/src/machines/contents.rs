@@ -10,8 +10,8 @@ use serde_json::Value;
 use tenant_client::ListOptions;
 
 use crate::drain::{claim_names, needs_eviction};
-use crate::list_watch::parse_each;
 use crate::model::{NodePoolSpec, SAFE_TO_EVICT, SCALE_DOWN_DISABLED};
+use crate::parse::parse_each;
 use crate::runner::{CloudContext, PERSISTENT_VOLUMES, PODS};
 use crate::scaling::{NodeContents, NodeLoad};
 

@@ -25,12 +25,11 @@ use api_reconcile::WorkQueue;
 use base_backoff::ExponentialBackoff;
 use cloud_interface::{ClientToken, CloudError, CloudResource, VolumeSpec};
 use futures::StreamExt;
-use tenant_client::WatchEvent;
+use tenant_client::{WatchEvent, WatchUpdate, list_and_watch};
 use tokio::sync::watch;
 
 use self::objects::{ATTACHMENTS, CLAIMS, CONTENTS, SNAPSHOTS, VOLUMES};
 use crate::ledger::{LedgerError, LedgerPhase, LedgerResource};
-use crate::list_watch::{WatchUpdate, list_and_watch};
 use crate::runner::CloudContext;
 
 /// The name of the driver and of the provisioner.
@@ -319,7 +318,7 @@ impl VolumeController {
 
     async fn handle_update(&mut self, resource: &Gvr, update: WatchUpdate) {
         match update {
-            WatchUpdate::Listed(items) => {
+            WatchUpdate::Listed { items, .. } => {
                 // A job never runs between the steps of this update, so it never sees a partial index.
                 if *resource == VOLUMES {
                     let previous = self.volumes.replace(BTreeMap::new()).unwrap_or_default();

@@ -90,7 +90,7 @@ impl VolumeController {
 
     pub(super) async fn read_all(&self, resource: &Gvr) -> Result<Vec<Document>, Status> {
         let listed = self.context.api.list(resource, ListOptions::default()).await?;
-        Ok(crate::list_watch::parse_each(&listed.items, |object| object.to_document().ok()).await)
+        Ok(crate::parse::parse_each(&listed.items, |object| object.to_document().ok()).await)
     }
 
     /// Creates a cluster-scoped object, unless it exists.

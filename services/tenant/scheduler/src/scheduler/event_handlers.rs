@@ -14,19 +14,19 @@ use base_backoff::ExponentialBackoff;
 use base_fair_cpu::{work_limit, yield_if_overdue};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
-use tenant_client::WatchEvent;
+use tenant_client::{WatchEvent, WatchUpdate};
 
 use super::{Scheduler, WATCH_TIME_SLICE};
-use crate::informers::{CONFIGURATION, InformerEvent, WatchedResource};
+use crate::informers::{CONFIGURATION, WatchedResource};
 use crate::queue::ObjectKey;
 use crate::state;
 
 const BUDGET: Gvk = Gvk::new("policy", "v1", "PodDisruptionBudget");
 
 impl Scheduler {
-    pub(super) async fn handle_informer_event(&mut self, source: WatchedResource, event: InformerEvent) {
+    pub(super) async fn handle_informer_event(&mut self, source: WatchedResource, event: WatchUpdate) {
         match event {
-            InformerEvent::Listed(items) => {
+            WatchUpdate::Listed { items, .. } => {
                 if self.informers.mark_synced(source) {
                     let unlisted = self.unlisted_keys(source, &items);
                     for key in unlisted {
@@ -45,13 +45,13 @@ impl Scheduler {
                     }
                 }
             }
-            InformerEvent::Event(WatchEvent::Added(object) | WatchEvent::Modified(object)) => {
+            WatchUpdate::Event(WatchEvent::Added(object) | WatchEvent::Modified(object)) => {
                 self.apply_change(|scheduler| scheduler.on_update(source, &object)).await;
             }
-            InformerEvent::Event(WatchEvent::Deleted(object)) => {
+            WatchUpdate::Event(WatchEvent::Deleted(object)) => {
                 self.apply_change(|scheduler| scheduler.on_delete(source, &key(&object))).await;
             }
-            InformerEvent::Event(WatchEvent::Bookmark(_)) => {}
+            WatchUpdate::Event(WatchEvent::Bookmark(_)) => {}
         }
     }
 
