@@ -221,6 +221,8 @@ first_boot() {
     install -D -t /var/lib/roadstead/images /test/demo-1.tar
     sh -c "$(roadstead cluster join-command shop --org acme)"
     expect ' Ready ' kubectl get nodes
+    cmp /usr/bin/roadstead-node "/proc/$(systemctl show --value -p MainPID roadstead-node)/exe"
+    [ ! -e /usr/local/bin/roadstead ]
 
     step 'limits reach the cgroup, and usage is measured'
     pod web Always '{limits: {cpu: 250m, memory: 64Mi}}' 'echo hello > /tmp/index.html; exec httpd -f -p 8080 -h /tmp'
@@ -313,7 +315,7 @@ second_boot() {
     others='node.ru[n]|containerd-shi[m]|^/paus[e]|^http[d]'
     [ "$(daemons | wc -l)" = 2 ]
     [ "$(pids "$others" | wc -l)" -ge 4 ]
-    roadstead node leave --no-drain
+    roadstead-node node leave --no-drain
     [ ! -e /etc/systemd/system/roadstead-node.service ]
     expect '^inactive$' systemctl show --value -p ActiveState roadstead-node
     expect '^$' daemons

@@ -44,7 +44,7 @@ pub fn agent_survives_kills(
         agent.child.wait()?;
         let log = machine.dir_path("log-killed");
         *agent = AgentProcess::start(
-            join.command_on(machine, fleet.binary(), &machine.dir_path("data"), &[]),
+            join.command_on(machine, &fleet.node_binary(), &machine.dir_path("data"), &[]),
             &log,
         )?;
 

@@ -26,7 +26,7 @@ pub fn pods_do_not_notice_the_agent(
 ) -> Result<()> {
     let kubectl = fleet.kubectl();
     let start = || {
-        let command = join.command_on(machine, fleet.binary(), &machine.dir_path("data"), &[]);
+        let command = join.command_on(machine, &fleet.node_binary(), &machine.dir_path("data"), &[]);
         AgentProcess::start(command, &machine.dir_path("log-continuity"))
     };
     let client = ClientPod::start(&kubectl, machine, server)?;

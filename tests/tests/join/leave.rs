@@ -45,8 +45,11 @@ pub fn drains_and_cleans(fleet: &TestFleet, machine: &TestMachine, agent: AgentP
     let copy = machine.dir_path("copy");
     std::fs::create_dir(&copy)?;
     std::fs::copy(machine.dir_path("data/node.yaml"), copy.join("node.yaml"))?;
-    let result =
-        machine.command(fleet.binary()).args(["node", "leave", "--no-drain", "--data"]).arg(copy).output()?;
+    let result = machine
+        .command(fleet.node_binary())
+        .args(["node", "leave", "--no-drain", "--data"])
+        .arg(copy)
+        .output()?;
     ensure!(
         String::from_utf8(result.stderr)?.contains("no node has joined"),
         "a copy of the configuration was treated as the node"
@@ -79,7 +82,7 @@ pub fn drains_and_cleans(fleet: &TestFleet, machine: &TestMachine, agent: AgentP
 pub fn leaves_without_an_agent(fleet: &TestFleet, machine: &TestMachine, join: &JoinCommand) -> Result<()> {
     let kubectl = fleet.kubectl();
     crate::join::tolerate_full_disk(&machine.dir_path("data"))?;
-    let command = join.command_on(machine, fleet.binary(), &machine.dir_path("data"), &[]);
+    let command = join.command_on(machine, &fleet.node_binary(), &machine.dir_path("data"), &[]);
     let agent = AgentProcess::start(command, &machine.dir_path("log-3"))?;
     kubectl.wait_for_output(WEB_IS_READY, "1", WAIT_TIMEOUT)?;
     agent.stop()?;
@@ -99,7 +102,7 @@ fn leave(
     options: &[&str],
     expected: Result<&str, &str>,
 ) -> Result<()> {
-    let mut command = machine.command(fleet.binary());
+    let mut command = machine.command(fleet.node_binary());
     let result =
         command.args(["node", "leave", "--data"]).arg(machine.dir_path("data")).args(options).output()?;
     let output = String::from_utf8([result.stdout, result.stderr].concat())?;

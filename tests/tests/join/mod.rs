@@ -159,7 +159,8 @@ fn check_rejected_joins(
     let unknown = valid.with("--token", "zzzzzz.0123456789abcdef")?;
     let wrong_hash = format!("sha256:{}", "0".repeat(64));
     let gateway = valid.gateway()?;
-    let unprivileged_binary = copy_binary_for_other_users(fleet.binary(), &machine.dir_path("cni"))?;
+    let node_binary = fleet.node_binary();
+    let unprivileged_binary = copy_binary_for_other_users(&node_binary, &machine.dir_path("cni"))?;
     let unprivileged = ["setpriv", "--reuid=65534", "--regid=65534", "--clear-groups"];
 
     for (description, command, before, expected) in [
@@ -214,7 +215,7 @@ fn check_rejected_joins(
         ),
         ("not root", valid.clone(), &unprivileged, "a node needs root"),
     ] {
-        let binary = if description == "not root" { &unprivileged_binary } else { fleet.binary() };
+        let binary = if description == "not root" { &unprivileged_binary } else { &node_binary };
         let data = machine.dir_path("refused");
         let (success, stderr) = run_to_end(command.command_on(machine, binary, &data, before))?;
 
@@ -254,7 +255,7 @@ fn joins_with_a_damaged_image(
 
     let command = http_proxy::via_proxy(command, http_proxy::PASSWORD)?;
     let joined = AgentProcess::start(
-        command.command_on(machine, fleet.binary(), &data, &[]),
+        command.command_on(machine, &fleet.node_binary(), &data, &[]),
         &machine.dir_path("log"),
     )?;
     kubectl.wait_for_output("get node second", " Ready ", WAIT_TIMEOUT)?;
@@ -329,7 +330,7 @@ fn data_dir_belongs_to_one_node(
         (elsewhere, "holds the identity of a node of another cluster"),
     ] {
         let data = machine.dir_path("data");
-        let (success, stderr) = run_to_end(command.command_on(machine, fleet.binary(), &data, &[]))?;
+        let (success, stderr) = run_to_end(command.command_on(machine, &fleet.node_binary(), &data, &[]))?;
         ensure!(!success && stderr.contains(expected) && stderr.lines().count() == 1, "{stderr}");
     }
     Ok(())
@@ -343,7 +344,8 @@ fn missing_prerequisites_are_reported(
     let data = machine.dir_path("data");
     let bin = machine.dir_path("bin");
     let fails = |wrapper: &[&str], expected: &str| {
-        let (success, stderr) = run_to_end(command.command_on(machine, fleet.binary(), &data, wrapper))?;
+        let (success, stderr) =
+            run_to_end(command.command_on(machine, &fleet.node_binary(), &data, wrapper))?;
         ensure!(!success && stderr.lines().last().is_some_and(|line| line.contains(expected)), "{stderr}");
         Ok(())
     };
@@ -371,7 +373,7 @@ fn agent_restarts(
     std::fs::write(&file, std::fs::read_to_string(&file)? + "labels: {rack: seven}\n")?;
     let spent = command.with("--token", "zzzzzz.0123456789abcdef")?;
     let restarted = AgentProcess::start(
-        spent.command_on(machine, fleet.binary(), &machine.dir_path("data"), &[]),
+        spent.command_on(machine, &fleet.node_binary(), &machine.dir_path("data"), &[]),
         &machine.dir_path("log-2"),
     )?;
     ensure!(kubectl.wait_for_output("exec there -- hostname", "there", WAIT_TIMEOUT)?.trim() == "there");
@@ -379,7 +381,7 @@ fn agent_restarts(
     ensure!(restarts == "0", "the pod was restarted with the agent");
     ensure!(std::fs::read_to_string(&file)?.contains("rack: seven"), "the owner's setting is lost");
     let (success, stderr) =
-        run_to_end(spent.command_on(machine, fleet.binary(), &machine.dir_path("data"), &[]))?;
+        run_to_end(spent.command_on(machine, &fleet.node_binary(), &machine.dir_path("data"), &[]))?;
     ensure!(!success && stderr.contains("an agent is running in"), "{stderr}");
     Ok(restarted)
 }

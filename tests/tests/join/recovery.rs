@@ -152,7 +152,7 @@ fn start_agent(
     join: &JoinCommand,
     data: &Path,
 ) -> Result<AgentProcess> {
-    AgentProcess::start(join.command_on(machine, fleet.binary(), data, &[]), &machine.dir_path("log"))
+    AgentProcess::start(join.command_on(machine, &fleet.node_binary(), data, &[]), &machine.dir_path("log"))
 }
 
 /// Runs the demo server. Each of `volumes` is mounted at a directory with its name.

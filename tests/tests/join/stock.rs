@@ -62,7 +62,7 @@ pub fn companion_provides_the_tunnel(
     })?;
 
     let start = || {
-        let mut command = machine.command(fleet.binary());
+        let mut command = machine.command(fleet.node_binary());
         command.args(["node", "companion", "--cni-bin-dir", "/usr/lib/cni"]);
         for (option, path) in
             [("--kubeconfig", "kubelet.conf"), ("--cni-conf-dir", "net.d"), ("--data", "beside")]
@@ -91,7 +91,7 @@ fn companion_leaves(fleet: &TestFleet, machine: &TestMachine, companion: AgentPr
         ("--no-drain", "node second has left"),
         ("--no-drain", "no node has joined"),
     ] {
-        let mut command = machine.command(fleet.binary());
+        let mut command = machine.command(fleet.node_binary());
         let result =
             command.args(["node", "leave", option, "--data"]).arg(machine.dir_path("beside")).output()?;
         let output = String::from_utf8([result.stdout, result.stderr].concat())?;

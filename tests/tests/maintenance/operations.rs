@@ -151,7 +151,7 @@ fn offer_release(cluster: &TestCluster, machine: &Machine, number: usize, is_wor
 
     // The releases are scripts, because a debug binary takes too long to hash and download.
     let version = format!("99.0.{number}");
-    let binary = std::fs::canonicalize(cluster.fleet.binary())?;
+    let binary = std::fs::canonicalize(cluster.fleet.node_binary())?;
     let command =
         if is_working { format!("exec '{}' \"$@\"", binary.display()) } else { "exit 1".to_owned() };
     let script = format!("#!/bin/sh\n{command}\n");

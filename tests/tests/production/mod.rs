@@ -153,6 +153,14 @@ impl ProductionFleet {
             ensure!(output.contains("roadstead: OK") && output.contains("needs systemd"), "{output}");
         }
 
+        // The node runs the program that the managers serve. Release 0.1.0 has only one program.
+        let mut program = lab.path("binary").canonicalize()?;
+        if !lab.run("roadstead --version")?.starts_with("roadstead 0.1.0 ") {
+            program.set_file_name("roadstead-node");
+        }
+        let checksum = lab.run(&format!("sha256sum {}", program.display()))?;
+        ensure!(install.contains(&checksum[..64]), "the managers do not serve {checksum}");
+
         let data = self.node.dir_path("data");
         self.runtime.block_on(dev_testkit::write_demo_image(&data.join("images")))?;
         let join = lab.run("roadstead cluster join-command shop --org acme --foreground")?;
@@ -160,7 +168,8 @@ impl ProductionFleet {
         let mut agent = self.node.command("sh");
         agent
             .arg(lab.path("service.sh"))
-            .args(["enter", "workstation"])
+            .args(["enter", "workstation", "env"])
+            .arg(format!("LAB_BINARY={}", program.display()))
             .args(join.split(' '))
             .arg("--data")
             .arg(data);

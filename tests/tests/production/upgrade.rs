@@ -15,7 +15,7 @@ use super::{ProductionFleet, run_on_fleet_of};
 
 const EARLIER_BINARY: &str = "ROADSTEAD_EARLIER_BINARY";
 
-/// The node downloads and hashes an unoptimized binary of about 400 MB.
+/// The node downloads and hashes an unoptimized binary.
 const AGENT_UPDATE_TIMEOUT: Duration = Duration::from_secs(300);
 
 const GET_MARKER: &str = "get configmap marker -o jsonpath={.data.value}";
@@ -146,12 +146,13 @@ fn finalize(fleet: &ProductionFleet) -> Result<()> {
     })
 }
 
-/// Offers the managers' own binary to the node, and waits until the node has finished its trial.
+/// Offers the managers' `roadstead-node` to the node, and waits until the node has finished its trial.
 fn update_agent(fleet: &ProductionFleet) -> Result<()> {
     let version = &BuildVersion::current().version;
+    let program = binary_under_test()?.with_file_name("roadstead-node").display().to_string();
     fleet.lab.run(&format!(
         "roadstead fleet agent-release keygen --key-file release.key
-         roadstead fleet agent-release sign workstation.binary --release {version} --key-file release.key > release.json
+         roadstead fleet agent-release sign {program} --release {version} --key-file release.key > release.json
          roadstead fleet agent-release publish release.json"
     ))?;
 
@@ -162,7 +163,21 @@ fn update_agent(fleet: &ProductionFleet) -> Result<()> {
             "{agents}"
         );
         Ok(())
-    })
+    })?;
+
+    // The supervisor remains the earlier release. The agent and its dataplane run the download.
+    let releases = fleet.node.dir_path("data/agent-update").display().to_string();
+    let running = fleet.lab.run(&format!(
+        "for process in /proc/[0-9]*; do
+           case $(readlink $process/exe) in {releases}/*) echo $($process/exe --version; xargs -0 <$process/cmdline) ;; esac
+         done"
+    ))?;
+    let expected = format!("roadstead-node {version} ");
+    for command in ["node run", "node dataplane"] {
+        let is_updated = running.lines().any(|line| line.starts_with(&expected) && line.contains(command));
+        ensure!(is_updated, "roadstead-node does not run `{command}`: {running}");
+    }
+    Ok(())
 }
 
 /// Uses the kubeconfigs that the earlier release has issued.

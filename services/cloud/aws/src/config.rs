@@ -58,7 +58,7 @@ pub struct AwsConfig {
     pub image_id: String,
     /// The EC2 instance types that node pools may use. The first is the default.
     pub machine_types: Vec<String>,
-    /// The location from which instances download the `roadstead` binary.
+    /// The location from which instances download `roadstead-node`.
     pub node_binary: NodeBinary,
     #[serde(default)]
     pub balancer_scheme: LoadBalancerScheme,

@@ -54,7 +54,7 @@ pub struct OpenStackConfig {
     pub image_id: String,
     /// The names of the flavors that node pools may use. The first is the default.
     pub machine_types: Vec<String>,
-    /// The location from which machines download the `roadstead` binary.
+    /// The location from which machines download `roadstead-node`.
     pub node_binary: NodeBinary,
     /// The size of the root volume, in GiB, for flavors without a disk.
     #[serde(default = "default_disk_gib")]

@@ -11,7 +11,7 @@ use crate::MetadataAccess;
 
 const SETTINGS_FILE: &str = "/etc/roadstead-node-settings.json";
 
-/// The location from which machines download the `roadstead` binary.
+/// The location from which machines download `roadstead-node`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NodeBinary {

@@ -225,6 +225,11 @@ impl TestFleet {
         &self.binary
     }
 
+    /// Returns the `roadstead-node` that was built with the fleet's binary.
+    pub fn node_binary(&self) -> PathBuf {
+        self.binary().with_file_name("roadstead-node")
+    }
+
     /// `roadstead VERB --data DIR`.
     pub fn command(&self, verb: &str) -> Command {
         let mut command = self.bare_command(verb);

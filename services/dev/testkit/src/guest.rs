@@ -103,7 +103,8 @@ impl DownloadServer {
         crate::write_demo_image(directory).await?;
         // Every byte takes the emulated CPU time to decrypt and to hash.
         let agent = directory.join("unpublished");
-        stdout_of(Command::new("strip").arg("-o").arg(&agent).arg(crate::binary_under_test()?))?;
+        let program = crate::binary_under_test()?.with_file_name("roadstead-node");
+        stdout_of(Command::new("strip").arg("-o").arg(&agent).arg(program))?;
         let sha256: String = stdout_of(Command::new("sha256sum").arg(&agent))?.chars().take(64).collect();
 
         let ca = Ca::generate("downloads")?;

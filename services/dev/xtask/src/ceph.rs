@@ -4,7 +4,7 @@
 
 use anyhow::{Result, ensure};
 
-use crate::command::{cargo, cargo_build, run};
+use crate::command::{build_programs, cargo, run};
 use crate::{nextest, packages, python, root_file_system, target_dir};
 
 const PACKAGES: &str = "base-files,dash,coreutils,ceph-mon,ceph-osd,radosgw";
@@ -17,7 +17,7 @@ pub fn test() -> Result<()> {
     // Its S3 client creates the bucket.
     python::moto(&target)?;
     root_file_system::unpack(&target.join("tools/ceph"), "trixie", PACKAGES)?;
-    run(cargo_build().args(["--package", "roadstead", "--package", "workspace-hack"]))?;
+    build_programs()?;
 
     let mut test = cargo();
     test.args(["nextest", "run", "--package", "end-to-end", "--run-ignored", "all"]);

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 
-use crate::command::{cargo, run};
+use crate::command::{build_programs, cargo, run};
 use crate::{kubectl, packages, target_dir};
 
 /// The package, and its program.
@@ -37,7 +37,7 @@ pub fn test(upstream: &Path) -> Result<()> {
         }
     }
     if std::env::var_os("ROADSTEAD_BINARY").is_none() {
-        run(cargo().args(["build", "--package", "roadstead", "--package", "workspace-hack"]))?;
+        build_programs()?;
     }
 
     let mut test = cargo();

@@ -32,6 +32,11 @@ pub fn cargo_build() -> Command {
     command
 }
 
+/// Builds `roadstead` and `roadstead-node` with the features that the tests use.
+pub fn build_programs() -> Result<()> {
+    run(cargo_build().args(["--workspace", "--bin", "roadstead", "--bin", "roadstead-node"]))
+}
+
 /// Returns the path of a program on `PATH`.
 pub fn find_program(name: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();

@@ -17,8 +17,9 @@ use crate::command::{cargo, output, run};
 use crate::{clients, cluster_api};
 
 /// The packages that are shipped.
-const PACKAGES: [&str; 7] = [
+const PACKAGES: [&str; 8] = [
     "roadstead",
+    NODE,
     "cloud-aws",
     "cloud-openstack",
     TEST_SERVER,
@@ -27,11 +28,14 @@ const PACKAGES: [&str; 7] = [
     cluster_api::PROVIDER,
 ];
 
+/// The program of worker machines. A manager serves the one in its own directory.
+const NODE: &str = "roadstead-node";
+
 /// The replacement for the programs of envtest. It needs no fleet, so it is in no package.
 const TEST_SERVER: &str = "roadstead-envtest";
 
 /// The binaries that run on a fleet's machines. The others run on its users' machines.
-const SERVER_BINARIES: [&str; 3] = ["roadstead", "roadstead-cloud-aws", "roadstead-cloud-openstack"];
+const SERVER_BINARIES: [&str; 4] = ["roadstead", NODE, "roadstead-cloud-aws", "roadstead-cloud-openstack"];
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
@@ -237,10 +241,11 @@ mod tests {
         let shell =
             |script: &str| output(Command::new("sh").args(["-ec", script]).current_dir(&out)).unwrap();
 
-        assert_eq!(shell("sha256sum --check SHA256SUMS").lines().count(), 15);
+        assert_eq!(shell("sha256sum --check SHA256SUMS").lines().count(), 16);
         let contents = shell("dpkg-deb --contents *.deb");
         for expected in [
             "./usr/bin/roadstead\n",
+            "./usr/bin/roadstead-node\n",
             "./usr/bin/roadstead-cloud-openstack\n",
             "./lib/systemd/system/roadstead-manager.service",
             "./lib/systemd/system/roadstead-cell.service",

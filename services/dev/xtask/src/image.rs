@@ -7,7 +7,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 
-use crate::command::{cargo, cargo_build, output, run};
+use crate::command::{build_programs, cargo, output, run};
 use crate::{kubectl, nextest, packages, python, root, target_dir};
 
 const SOURCES: &str = "services/run/packaging/node-image";
@@ -42,7 +42,7 @@ pub fn test_boot() -> Result<()> {
     packages::install_for_vm()?;
     kubectl::install(&target)?;
     python::moto(&target)?;
-    run(cargo_build().args(["--package", "roadstead", "--package", "workspace-hack"]))?;
+    build_programs()?;
 
     let mut test = cargo();
     test.args(["nextest", "run", "--package", "cloud-aws", "--run-ignored", "all", "--no-capture"]);

@@ -4,7 +4,7 @@
 
 use anyhow::{Result, ensure};
 
-use crate::command::{cargo, cargo_build, run};
+use crate::command::{build_programs, cargo, run};
 use crate::{image, kubectl, nextest, packages, root_file_system, target_dir};
 
 /// The services' Python modules and data files, their database and broker, and the programs that they start.
@@ -21,7 +21,7 @@ pub fn test() -> Result<()> {
     kubectl::install(&target)?;
     root_file_system::unpack(&target.join("tools/openstack"), "bookworm", PACKAGES)?;
     let image = image::build_if_outdated()?;
-    run(cargo_build().args(["--package", "roadstead", "--package", "workspace-hack"]))?;
+    build_programs()?;
 
     let mut test = cargo();
     test.args(["nextest", "run", "--package", "cloud-openstack", "--run-ignored", "all", "--no-capture"]);

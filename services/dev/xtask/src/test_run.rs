@@ -9,7 +9,7 @@ use anyhow::{Context, Result, anyhow, ensure};
 use cargo_metadata::{Artifact, Message};
 
 use crate::changed::ChangedPackages;
-use crate::command::{cargo, cargo_build, run, run_cargo_with_messages};
+use crate::command::{build_programs, cargo, cargo_build, run, run_cargo_with_messages};
 use crate::stages::{FailedStages, timed};
 use crate::tiers::{IgnoredTest, TestSelection, TestTier, UnmetNeed};
 use crate::{
@@ -313,7 +313,7 @@ pub fn test_upgrade(earlier: &Path) -> Result<()> {
     packages::install_for_tests()?;
     packages::install_seaweedfs(&target)?;
     kubectl::install(&target)?;
-    run(cargo().args(["build", "--workspace", "--bin", "roadstead"]))?;
+    build_programs()?;
 
     let mut test = cargo();
     test.args(["nextest", "run", "--package", "end-to-end", "--run-ignored", "all", "--no-capture"]);

@@ -33,7 +33,8 @@ pub fn start(options: &UpOptions) -> Result<()> {
     if let Err(error) = console::build(&root()?, &target) {
         eprintln!("xtask: continuing without the console: {error:#}");
     }
-    run(with_commit(cargo_build().args(["--profile", profile, "--package", "roadstead"])))?;
+    // The manager serves the node program beside it, so that must not be left from an earlier build.
+    run(with_commit(cargo_build().args(["--profile", profile, "-p", "roadstead", "-p", "roadstead-node"])))?;
     if let Err(error) = kubectl::provide(&target, &target.join(profile)) {
         eprintln!("xtask: {error:#}");
         eprintln!(

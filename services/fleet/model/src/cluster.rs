@@ -301,7 +301,7 @@ pub struct JoinToken {
     pub expires_at: Option<Timestamp>,
 }
 
-/// The `roadstead` binary that a manager serves to new nodes.
+/// The binary that a manager serves to new nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct NodeBinary {
     /// The download's path on the manager.

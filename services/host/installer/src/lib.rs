@@ -156,7 +156,7 @@ impl SystemdService {
         data_dir: &Path,
     ) -> Result<SystemdService> {
         let service: ServiceUnit = service.into();
-        let drop_in = drop_in(service, &install_binary()?, config, data_dir)?;
+        let drop_in = drop_in(service, &install_binary(COPIED_BINARY)?, config, data_dir)?;
         check_is_dedicated(data_dir)?;
         run(Command::new("groupadd").args(["--system", "--force", SHARED_GROUP]))?;
         let user = service.user_name();
@@ -192,15 +192,15 @@ impl SystemdService {
     }
 }
 
-/// Returns the path of this binary for a service. A binary outside `/usr` is copied there first.
-fn install_binary() -> Result<PathBuf> {
+/// Returns the path of this binary for a service. A binary outside `/usr` is first copied to `destination`.
+fn install_binary(destination: &str) -> Result<PathBuf> {
     let running = std::env::current_exe().context("failed to find the path of this executable")?;
     if running.starts_with("/usr") {
         return Ok(running);
     }
     // `install` replaces the file instead of writing into it, which would fail while a service runs it.
-    run(Command::new("install").args(["-D", "-m", "755"]).arg(running).arg(COPIED_BINARY))?;
-    Ok(COPIED_BINARY.into())
+    run(Command::new("install").args(["-D", "-m", "755"]).arg(running).arg(destination))?;
+    Ok(destination.into())
 }
 
 /// Fails if `path` has a character that has a meaning in a unit file.

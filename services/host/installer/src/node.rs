@@ -5,9 +5,10 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 
-use crate::run;
+use crate::{COPIED_BINARY, PACKAGED_BINARY, run};
 
 const UNIT: &str = "roadstead-node.service";
+const COPIED_NODE_BINARY: &str = "/usr/local/bin/roadstead-node";
 
 /// The Debian packages that a node needs, each with a file that shows it is installed. A runtime that was
 /// installed in another way is accepted if it is in `/usr/local`.
@@ -67,7 +68,13 @@ pub fn prepare(data_dir: &Path) -> Result<()> {
 
 /// Installs this binary and the unit, and starts the node that has joined in `data_dir`. Returns a line to print.
 pub fn start(config: &Path, data_dir: &Path) -> Result<String> {
-    let binary = crate::install_binary()?;
+    let binary = crate::install_binary(COPIED_NODE_BINARY)?;
+
+    // The link provides `roadstead node leave`. It must not replace or hide a program that has the other commands too.
+    if ![PACKAGED_BINARY, COPIED_BINARY].iter().any(|path| Path::new(path).exists()) {
+        run(Command::new("ln").arg("-sf").arg(&binary).arg(COPIED_BINARY))?;
+    }
+
     crate::write_public(&unit_file(), &unit_text(&binary, config, data_dir))?;
     for arguments in [&["daemon-reload"][..], &["enable", UNIT], &["restart", UNIT]] {
         run(Command::new("systemctl").args(arguments))?;

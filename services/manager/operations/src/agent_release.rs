@@ -122,7 +122,7 @@ pub fn patch<'a>(
             && with_url(state, offer).await.is_none()
         {
             let reason =
-                "the digest is not that of the manager's own binary, so nodes need a URL to download from";
+                "the digest is not that of the manager's node binary, so nodes need a URL to download from";
             return Err(ApiError::Contradiction { field: "/url", reason });
         }
         documents::create(state, DocumentOwner::Fleet, DOCUMENT_NAME, AgentRelease::default(), true).await?;
@@ -134,7 +134,7 @@ pub fn patch<'a>(
     })
 }
 
-/// Fills in an empty URL. Returns `None` if the manager runs another binary than the offered one.
+/// Fills in an empty URL. Returns `None` if the manager serves another binary than the offered one.
 async fn with_url(state: &OperationsState, mut offer: AgentOffer) -> Option<AgentOffer> {
     if offer.url.is_empty() {
         let own = state.node_binary.describe().await.ok().filter(|own| own.sha256 == offer.sha256)?;

@@ -56,7 +56,7 @@ impl OperationsState {
             lifecycle,
             members: members::MemberTracker::default(),
             admin_clocks: clocks::AdminClocks::default(),
-            node_binary: node_binary::NodeBinarySource::default(),
+            node_binary: node_binary::NodeBinarySource::beside(&std::env::current_exe().unwrap_or_default()),
             cloud_metrics: cloud_metrics::CloudMetrics::default(),
         })
     }

@@ -1,46 +1,88 @@
-//! The binary that new nodes download, which is the manager's own, and the command that installs it.
+//! The binary that new nodes download, and the command that installs it.
+//!
+//! It is the `roadstead-node` beside the manager's executable. If that is missing or has another version, the manager
+//! serves its own executable, which accepts the same arguments.
 
+use std::fs::{self, File};
 use std::io::{self, Read};
 use std::net::IpAddr;
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use aws_lc_rs::digest::{Context, SHA256};
 use base_net::limiter::KeyedLimiter;
 use fleet_model::NodeBinary;
+use fleet_model::version::BuildVersion;
 use manager_core::config;
 use tokio::sync::OnceCell;
 
 /// The running executable. Unlike its path, this still names the same file after a package upgrade.
-pub const EXECUTABLE: &str = "/proc/self/exe";
+const EXECUTABLE: &str = "/proc/self/exe";
+
+const NODE_PROGRAM: &str = "roadstead-node";
 
 /// Downloads need no authentication, so they may use only a small part of the manager's connections. The share
 /// of one address is large because a whole node pool may be behind one NAT. Taking all slots needs over 256 addresses.
 const MAX_DOWNLOADS: usize = 512;
 const MAX_DOWNLOADS_PER_ADDRESS: usize = 128;
 
-/// The digest of the executable, computed on first use, and the limit on downloads.
+/// The binary, its digest, which is computed on first use, and the limit on downloads.
 pub struct NodeBinarySource {
+    /// It stays open, so that a package upgrade changes nothing until the manager restarts.
+    program: Option<File>,
     description: OnceCell<NodeBinary>,
     pub downloads: KeyedLimiter<IpAddr>,
 }
 
-impl Default for NodeBinarySource {
-    fn default() -> NodeBinarySource {
+impl NodeBinarySource {
+    /// Chooses the binary for the manager whose executable is at `manager`.
+    pub(crate) fn beside(manager: &Path) -> NodeBinarySource {
+        let program = open_node_program(manager).inspect_err(|error| {
+            tracing::info!(reason = %base_error::chain(error), "serving the manager's executable to nodes instead of roadstead-node");
+        });
+
         let downloads = KeyedLimiter::new(MAX_DOWNLOADS_PER_ADDRESS)
             .with_total(MAX_DOWNLOADS)
             .with_reserve(MAX_DOWNLOADS / 2, 1);
-        NodeBinarySource { description: OnceCell::new(), downloads }
+        NodeBinarySource { program: program.ok(), description: OnceCell::new(), downloads }
     }
-}
 
-impl NodeBinarySource {
+    /// Returns a path at which this process can open the binary.
+    pub fn path(&self) -> PathBuf {
+        match &self.program {
+            Some(file) => format!("/proc/self/fd/{}", file.as_raw_fd()).into(),
+            None => EXECUTABLE.into(),
+        }
+    }
+
     #[expect(clippy::disallowed_methods, reason = "it runs once per process")]
     pub async fn describe(&self) -> io::Result<&NodeBinary> {
-        self.description.get_or_try_init(async || tokio::task::spawn_blocking(read_executable).await?).await
+        let path = self.path();
+        let read = async move { tokio::task::spawn_blocking(move || read_executable(&path)).await? };
+        self.description.get_or_try_init(|| read).await
     }
 }
 
-fn read_executable() -> io::Result<NodeBinary> {
-    let mut file = std::fs::File::open(EXECUTABLE)?;
+fn open_node_program(manager: &Path) -> io::Result<File> {
+    // In a directory such as `/tmp`, another user could have created the file.
+    let path = manager.with_file_name(NODE_PROGRAM);
+    if fs::symlink_metadata(&path)?.uid() != fs::metadata(manager)?.uid() {
+        return Err(io::Error::other(format!("{} has another owner than the manager", path.display())));
+    }
+
+    let file = File::open(&path)?;
+    let version = &BuildVersion::current().version;
+    let output = Command::new(&path).arg("--version").output()?;
+    if !output.stdout.starts_with(format!("{NODE_PROGRAM} {version} ").as_bytes()) {
+        return Err(io::Error::other(format!("{} does not report version {version}", path.display())));
+    }
+    Ok(file)
+}
+
+fn read_executable(path: &Path) -> io::Result<NodeBinary> {
+    let mut file = File::open(path)?;
     let mut digest = Context::new(&SHA256);
     let mut buffer = vec![0; 1 << 16];
     while let length @ 1.. = file.read(&mut buffer)? {
@@ -73,4 +115,33 @@ pub fn install_command(manager_url: &str, binary: &NodeBinary, join_command: &st
          echo \"{}  roadstead\" | sha256sum -c; chmod +x roadstead; ./{join_command} --install'",
         binary.sha256
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
+    use super::*;
+
+    #[test]
+    fn only_a_program_of_the_managers_version_is_served() {
+        let dir = tempfile::tempdir().unwrap();
+        let manager = dir.path().join("roadstead");
+        fs::write(&manager, "").unwrap();
+        assert_eq!(NodeBinarySource::beside(&manager).path(), Path::new(EXECUTABLE));
+
+        let install = |version: &str| {
+            let script = format!("#!/bin/sh\necho 'roadstead-node {version} (commit unknown)'\n");
+            let path = dir.path().join(NODE_PROGRAM);
+            base_files::write_private(&path, script.as_bytes()).unwrap();
+            fs::set_permissions(path, fs::Permissions::from_mode(0o755)).unwrap();
+            script
+        };
+        let expected = install(&BuildVersion::current().version);
+        let running = NodeBinarySource::beside(&manager);
+
+        install("99.0.0");
+        assert_eq!(fs::read_to_string(running.path()).unwrap(), expected);
+        assert_eq!(NodeBinarySource::beside(&manager).path(), Path::new(EXECUTABLE));
+    }
 }

@@ -1,6 +1,6 @@
 //! The CLI that tenants download, and install as `roadstead`. It has only the commands that call a manager.
 //!
-//! Not here: the commands that set up or run a server or a node, which are in the package `roadstead`.
+//! Not here: the commands that set up or run a server or a node, which are in `roadstead` and `roadstead-node`.
 
 use std::process::ExitCode;
 

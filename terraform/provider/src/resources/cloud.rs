@@ -54,7 +54,7 @@ pub const AGENT_RELEASE: RestResource = RestResource {
             Attribute::text("sha256", "SHA-256 digest of the binary."),
             Attribute::text(
                 "url",
-                "URL from which nodes download the binary. Defaults to the manager's own binary.",
+                "URL from which nodes download the binary. Defaults to the manager's node binary.",
             ),
             Attribute::text("signature", "The operator's signature of version, architecture and digest."),
             Attribute::text("public_key", "The operator's public key."),

@@ -161,10 +161,10 @@ pub enum AgentReleaseCommand {
     },
     /// Sign a binary, and print the release for `publish`. This needs no connection to the fleet
     #[command(after_help = examples(&[
-        "roadstead fleet agent-release sign ./roadstead --release 0.2.0 --key-file release.key > release.json",
+        "roadstead fleet agent-release sign roadstead-node --release 0.2.0 --key-file release.key > agent.json",
     ]))]
     Sign {
-        /// The `roadstead` binary for nodes
+        /// The `roadstead-node` binary
         binary: PathBuf,
         /// Version of the binary
         #[arg(long, value_name = "VERSION")]
@@ -178,13 +178,13 @@ pub enum AgentReleaseCommand {
     },
     /// Roll out a signed release, or change its share of clusters. This also ends a pause
     #[command(after_help = examples(&[
-        "roadstead fleet agent-release publish release.json --url https://example.com/roadstead --percent 5",
+        "roadstead fleet agent-release publish agent.json --url https://example.com/roadstead --percent 5",
         "roadstead fleet agent-release publish --percent 100",
     ]))]
     Publish {
         /// File from `sign`. Default: the published release
         file: Option<PathBuf>,
-        /// URL from which nodes download the binary. Default for a new release: the manager's own binary
+        /// URL from which nodes download the binary. Default for a new release: the manager's node binary
         #[arg(long)]
         url: Option<String>,
         /// Share of clusters that get the release. Default for a new release: 100

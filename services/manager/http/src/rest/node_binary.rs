@@ -12,7 +12,6 @@ use base_net::eviction::client_network;
 use fleet_model::NodeBinary;
 use manager_core::problem::ApiError;
 use manager_operations::OperationsState;
-use manager_operations::node_binary::EXECUTABLE;
 use tokio::io::AsyncReadExt;
 
 use super::{ApiResult, PeerAddress};
@@ -23,7 +22,7 @@ const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(600);
 const CHUNK_BYTES: usize = 1 << 16;
 
 pub(super) fn unreadable(error: std::io::Error) -> ApiError {
-    tracing::error!(error = %base_error::chain(&error), "failed to read the manager's own executable");
+    tracing::error!(error = %base_error::chain(&error), "failed to read the node binary");
     ApiError::Unavailable("the node binary cannot be read".to_owned())
 }
 
@@ -49,7 +48,7 @@ pub(super) async fn download(
     if !digest.is_ok_and(|digest| *digest == binary.sha256) {
         return Err(ApiError::NotFound("node binary"));
     }
-    let file = tokio::fs::File::open(EXECUTABLE).await.map_err(unreadable)?;
+    let file = tokio::fs::File::open(state.node_binary.path()).await.map_err(unreadable)?;
     stream_file(&state, peer, file, binary.size_bytes)
 }
 

@@ -25,7 +25,7 @@ const fields: readonly FieldSpec[] = [
   { name: "sha256", label: "SHA-256 digest" },
   { name: "signature", label: "Signature" },
   { name: "public_key", label: "Public key" },
-  { name: "url", label: "Download URL", empty: "The manager's own binary" },
+  { name: "url", label: "Download URL", empty: "The manager's node binary" },
   { name: "percent", label: "Share of the clusters", type: "number", unit: "%", max: 100, default: 100 },
   { name: "paused", label: "Pause the rollout", type: "switch" },
 ];
