@@ -8,9 +8,7 @@ use fleet_model::backup::{
 };
 
 use crate::lifecycle::cluster_path;
-use crate::{ClientError, ManagerClient, encode_segment};
-
-type Result<T> = std::result::Result<T, ClientError>;
+use crate::{ManagerClient, Result, encode_segment};
 
 /// The result of a restore, or its operation if it is still running.
 #[derive(serde::Deserialize)]

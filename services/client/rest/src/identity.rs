@@ -3,16 +3,14 @@
 use base_ids::{Slug, UserId};
 use fleet_model::{CreateMember, CreateSession, Identity, Member, Role, SecretString, Session, UpdateMember};
 
-use crate::{ClientError, ManagerClient};
-
-type Result<T> = std::result::Result<T, ClientError>;
+use crate::{ManagerClient, Result};
 
 impl ManagerClient {
     /// Signs in with email and password. Pass the session's secret to [`ManagerClient::new`] like an API
     /// token.
     pub async fn sign_in(server: &str, ca_pem: &str, email: &str, password: SecretString) -> Result<Session> {
         let request = CreateSession { email: email.to_owned(), password, totp_code: None };
-        ManagerClient::new(server, ca_pem, "")?.post("/api/v1/sessions", Some(&request)).await
+        ManagerClient::new(server, ca_pem, "")?.create_session(request).await
     }
 
     /// Returns the caller's identity and roles.

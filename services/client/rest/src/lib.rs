@@ -4,14 +4,25 @@
 //! was lost can be retried safely. [`ManagerClient::wait_for_operation`] waits for long-running operations,
 //! and [`events`] streams changes.
 //!
+//! A merge patch is a JSON value where its type cannot tell an absent field from `null`. Settings and audit events
+//! are returned as JSON, so that callers see exactly the fields of the manager's release.
+//!
 //! Not here: access to a cluster's Kubernetes API, which uses the cluster's kubeconfig.
 
+mod access;
+mod accounts;
+mod addons;
+mod audit;
 mod backup;
+mod billing;
+mod cloud;
 mod confirmation;
 pub mod events;
+mod fleet;
 mod fleet_members;
 mod identity;
 mod lifecycle;
+mod maintenance;
 mod recovery;
 mod replication;
 mod store;
@@ -31,8 +42,15 @@ use reqwest::{Method, StatusCode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+pub use accounts::SignUpOutcome;
+pub use audit::AuditLog;
 pub use confirmation::UnconfirmedChanges;
 pub use lifecycle::cluster_path;
+
+type Result<T, E = ClientError> = std::result::Result<T, E>;
+
+/// The names and values of a query. A parameter without a value is not sent.
+pub type QueryParameters = [(&'static str, Option<String>)];
 
 /// The response header with the manager's release, such as `0.1.0`.
 pub const VERSION_HEADER: &str = "roadstead-version";
@@ -307,8 +325,8 @@ impl ManagerClient {
 
     /// Returns the items of all pages of the list at `path`, which begins with `/api/v1` and may have a query.
     ///
-    /// This method and the next four serve the endpoints that have no method of their own. Pass free-form parts of a
-    /// path through [`encode_segment`].
+    /// This method and the next four serve callers that compute their paths, such as the Terraform provider and users
+    /// of the proxy to a cluster. Pass free-form parts of a path through [`encode_segment`].
     pub async fn all_pages<T: DeserializeOwned>(&self, path: &str) -> Result<Vec<T>, ClientError> {
         let mut page: Page<T> = self.get(path).await?;
         let mut items = std::mem::take(&mut page.items);
@@ -350,6 +368,21 @@ impl ManagerClient {
             self.accepted_body(path, response).await?;
         }
         Ok(())
+    }
+
+    /// Patches the item `name` of the collection at `path`, or creates it.
+    async fn upsert<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        name: &Slug,
+        mut body: serde_json::Value,
+    ) -> Result<T> {
+        match self.patch::<T>(&format!("{path}/{name}"), &body).await {
+            Err(error) if error.is_not_found() => {}
+            patched => return patched,
+        }
+        body["name"] = name.as_str().into();
+        self.post(path, Some(&body)).await
     }
 
     async fn send<T: DeserializeOwned>(
@@ -529,6 +562,14 @@ fn check_idempotency_key(key: &str) -> Result<(), ClientError> {
         return Err(ClientError::InvalidIdempotencyKey { given: key.to_owned() });
     }
     Ok(())
+}
+
+fn with_query(path: &str, parameters: &QueryParameters) -> String {
+    let pairs: Vec<String> = parameters
+        .iter()
+        .filter_map(|(name, value)| Some(format!("{name}={}", encode_segment(value.as_deref()?))))
+        .collect();
+    if pairs.is_empty() { path.to_owned() } else { format!("{path}?{}", pairs.join("&")) }
 }
 
 /// Percent-encodes free-form text so that it stays a single path segment or query value.

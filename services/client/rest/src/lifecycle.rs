@@ -13,9 +13,7 @@ use fleet_model::{
     Version,
 };
 
-use crate::{ClientError, ManagerClient, encode_segment};
-
-type Result<T> = std::result::Result<T, ClientError>;
+use crate::{ManagerClient, Result, encode_segment, with_query};
 
 impl ManagerClient {
     pub async fn versions(&self) -> Result<Vec<Version>> {
@@ -57,7 +55,12 @@ impl ManagerClient {
         self.post(&format!("/api/v1/organizations/{org}/clusters"), Some(request)).await
     }
     pub async fn clusters(&self, org: &Slug) -> Result<Vec<Cluster>> {
-        self.all_pages(&format!("/api/v1/organizations/{org}/clusters")).await
+        self.select_clusters(org, None).await
+    }
+    /// Lists the clusters that match a label selector.
+    pub async fn select_clusters(&self, org: &Slug, selector: Option<String>) -> Result<Vec<Cluster>> {
+        let path = format!("/api/v1/organizations/{org}/clusters");
+        self.all_pages(&with_query(&path, &[("label_selector", selector)])).await
     }
     pub async fn cluster(&self, org: &Slug, cluster: impl Into<ClusterRef>) -> Result<Cluster> {
         self.get(&cluster_path(org, cluster)).await
@@ -96,7 +99,15 @@ impl ManagerClient {
     }
     /// Lists the clusters that are deleted but not purged yet.
     pub async fn deleted_clusters(&self, org: &Slug) -> Result<Vec<Cluster>> {
-        self.all_pages(&format!("/api/v1/organizations/{org}/deleted-clusters")).await
+        self.select_deleted_clusters(org, None).await
+    }
+    pub async fn select_deleted_clusters(
+        &self,
+        org: &Slug,
+        selector: Option<String>,
+    ) -> Result<Vec<Cluster>> {
+        let path = format!("/api/v1/organizations/{org}/deleted-clusters");
+        self.all_pages(&with_query(&path, &[("label_selector", selector)])).await
     }
     /// Brings a deleted cluster back, with the same ID, CA and data.
     pub async fn recover_cluster(
@@ -166,7 +177,16 @@ impl ManagerClient {
         self.post(&format!("{}/nodepools", cluster_path(org, cluster)), Some(request)).await
     }
     pub async fn node_pools(&self, org: &Slug, cluster: impl Into<ClusterRef>) -> Result<Vec<NodePool>> {
-        self.all_pages(&format!("{}/nodepools", cluster_path(org, cluster))).await
+        self.select_node_pools(org, cluster, None).await
+    }
+    pub async fn select_node_pools(
+        &self,
+        org: &Slug,
+        cluster: impl Into<ClusterRef>,
+        selector: Option<String>,
+    ) -> Result<Vec<NodePool>> {
+        let path = format!("{}/nodepools", cluster_path(org, cluster));
+        self.all_pages(&with_query(&path, &[("label_selector", selector)])).await
     }
     pub async fn node_pool(
         &self,

@@ -9,9 +9,7 @@ use fleet_model::recovery::{
 use fleet_model::{Cluster, ClusterRef};
 
 use crate::lifecycle::cluster_path;
-use crate::{ClientError, ManagerClient};
-
-type Result<T> = std::result::Result<T, ClientError>;
+use crate::{ManagerClient, Result};
 
 /// A dump takes time in proportion to the database, in which audit events can be millions of rows.
 const BACKUP_TIMEOUT: Duration = Duration::from_secs(3600);

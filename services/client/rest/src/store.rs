@@ -6,9 +6,7 @@ use fleet_model::store::{RewrapKeys, RewrapKeysResult, RotateKeyResult, StorageS
 use fleet_model::usage::ClusterUsage;
 
 use crate::lifecycle::cluster_path;
-use crate::{ClientError, ManagerClient};
-
-type Result<T> = std::result::Result<T, ClientError>;
+use crate::{ManagerClient, Result};
 
 impl ManagerClient {
     /// Returns the cluster's limits, usage and heaviest clients. It does not wake a hibernated cluster.

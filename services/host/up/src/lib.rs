@@ -36,7 +36,6 @@ use client_cli::args::DEFAULT_OPERATOR_EMAIL;
 use client_cli::layout::DataDirLayout;
 use client_cli::output::print_stderr;
 use client_rest::{ClientError, ManagerClient};
-use fleet_model::plan::Subscription;
 use fleet_model::version::BuildVersion;
 use fleet_model::{AddressRange, Cluster, ClusterState, CreateCluster, OperationKind};
 use futures::future::LocalBoxFuture;
@@ -305,8 +304,7 @@ async fn demo_to_serve(
     let replicas = (options.cells >= 3).then_some(3);
     let cluster = demo_cluster(client, replicas, options.dual_stack).await?;
 
-    let subscription: Subscription = client.get("/api/v1/organizations/demo/subscription").await?;
-    if subscription.suspended {
+    if client.subscription(&cluster.organization).await?.suspended {
         progress("organization demo is suspended and gets no nodes; for nodes, resume it and start again");
         return Ok(None);
     }

@@ -1,8 +1,6 @@
 //! `roadstead access …`, `roadstead org grant …` and `roadstead fleet grant …`.
 
 use anyhow::Result;
-use base_ids::Slug;
-use client_rest::encode_segment;
 use fleet_model::access::{AccessEntry, CreateOperatorGrant, OperatorGrant};
 use fleet_model::dry_run::DryRun;
 use jiff::Timestamp;
@@ -12,8 +10,6 @@ use super::confirm::PlannedChange;
 use super::{FleetSession, nothing_to_change, whole_seconds};
 use crate::args::{AccessCommand, FleetGrantCommand, GrantCommand, OutputFormat};
 use crate::output::{TableColumns, age, format_deadline, print_list, print_result, print_text};
-
-const ENTRIES: &str = "access-entries";
 
 const ENTRY_COLUMNS: TableColumns<AccessEntry> = TableColumns {
     names: &["NAME", "PRINCIPAL", "POLICY", "NAMESPACES"],
@@ -50,8 +46,8 @@ pub(super) async fn entries(fleet: &FleetSession, command: AccessCommand) -> Res
     let client = &fleet.client;
     match command {
         AccessCommand::List { target, output_args } => {
-            let entries: Vec<AccessEntry> =
-                client.all_pages(&fleet.cluster(&target).await?.path(ENTRIES)).await?;
+            let target = fleet.cluster(&target).await?;
+            let entries = client.access_entries(&target.org, &target.cluster).await?;
             print_list(output_args.output, &entries, &ENTRY_COLUMNS)
         }
         AccessCommand::Create { target, name, principal, policy, namespaces, confirm_args, output_args } => {
@@ -66,7 +62,7 @@ pub(super) async fn entries(fleet: &FleetSession, command: AccessCommand) -> Res
                 return Ok(());
             }
 
-            let created: AccessEntry = client.post(&target.path(ENTRIES), Some(&entry)).await?;
+            let created = client.create_access_entry(&target.org, &target.cluster, &entry).await?;
             print_result(output, &created, &format!("Created {}", describe_entry(&created)))
         }
         AccessCommand::Update {
@@ -88,8 +84,7 @@ pub(super) async fn entries(fleet: &FleetSession, command: AccessCommand) -> Res
 
             let target = fleet.cluster(&target).await?;
             let output = output_args.output;
-            let path = target.path(&format!("{ENTRIES}/{name}"));
-            let mut entry: serde_json::Value = client.get(&path).await?;
+            let mut entry = json!(client.access_entry(&target.org, &target.cluster, &name).await?);
             super::settings::overlay(&mut entry, patch.clone());
 
             let change = DryRun::SetAccessEntry { entry: serde_json::from_value(entry)? };
@@ -98,7 +93,7 @@ pub(super) async fn entries(fleet: &FleetSession, command: AccessCommand) -> Res
                 return Ok(());
             }
 
-            let updated: AccessEntry = client.patch(&path, &patch).await?;
+            let updated = client.update_access_entry(&target.org, &target.cluster, &name, &patch).await?;
             print_result(output, &updated, &format!("Updated {}", describe_entry(&updated)))
         }
         AccessCommand::Delete { target, name, confirm_args } => {
@@ -110,7 +105,7 @@ pub(super) async fn entries(fleet: &FleetSession, command: AccessCommand) -> Res
                 return Ok(());
             }
 
-            client.delete(&target.path(&format!("{ENTRIES}/{name}"))).await?;
+            client.delete_access_entry(&target.org, &target.cluster, &name).await?;
             print_text(&format!("Deleted access entry {name}."))
         }
         AccessCommand::Repair(target) => {
@@ -134,26 +129,20 @@ fn describe_entry(entry: &AccessEntry) -> String {
     format!("access entry {}, which gives {} {policy} access to {scope}.", entry.name, entry.principal)
 }
 
-fn grants_path(org: &Slug) -> String {
-    format!("/api/v1/organizations/{org}/operator-grants")
-}
-
 pub(super) async fn grants(fleet: &FleetSession, command: GrantCommand) -> Result<()> {
     let client = &fleet.client;
-    let is_approval = matches!(command, GrantCommand::Approve { .. });
     match command {
         GrantCommand::List { org_args, output_args } => {
-            let all: Vec<OperatorGrant> =
-                client.all_pages(&grants_path(&fleet.org(&org_args).await?)).await?;
+            let all = client.grants(&fleet.org(&org_args).await?).await?;
             print_list(output_args.output, &all, &GRANT_COLUMNS)
         }
-        GrantCommand::Approve { id, org_args, output_args }
-        | GrantCommand::Revoke { id, org_args, output_args } => {
-            let (action, done) = if is_approval { ("approve", "Approved") } else { ("revoke", "Revoked") };
-            let url =
-                format!("{}/{}/{action}", grants_path(&fleet.org(&org_args).await?), encode_segment(&id));
-            let grant: OperatorGrant = client.post(&url, None::<&()>).await?;
-            print_result(output_args.output, &grant, &format!("{done} the grant of {}.", grant.operator))
+        GrantCommand::Approve { id, org_args, output_args } => {
+            let grant = client.approve_grant(&fleet.org(&org_args).await?, &id).await?;
+            print_result(output_args.output, &grant, &format!("Approved the grant of {}.", grant.operator))
+        }
+        GrantCommand::Revoke { id, org_args, output_args } => {
+            let grant = client.revoke_grant(&fleet.org(&org_args).await?, &id).await?;
+            print_result(output_args.output, &grant, &format!("Revoked the grant of {}.", grant.operator))
         }
     }
 }
@@ -162,8 +151,7 @@ pub(super) async fn create_grant(fleet: &FleetSession, command: FleetGrantComman
     let FleetGrantCommand::Create { cluster, reason, expires_in, org_args, output_args } = command;
     let cluster = cluster.as_ref().map(ToString::to_string);
     let request = CreateOperatorGrant { cluster, reason, expires_in_seconds: expires_in.map(whole_seconds) };
-    let path = grants_path(&fleet.org(&org_args).await?);
-    let grant: OperatorGrant = fleet.client.post(&path, Some(&request)).await?;
+    let grant = fleet.client.create_grant(&fleet.org(&org_args).await?, &request).await?;
 
     let state = if grant.pending { "needs an admin's approval, and ends" } else { "is in force, and ends" };
     let sentence = format!("Grant {} {state} at {}.", grant.id, format_deadline(grant.expires_at));

@@ -6,15 +6,13 @@ use std::io::IsTerminal;
 use std::path::Path;
 
 use anyhow::Result;
-use client_rest::{ClientError, ManagerClient, encode_segment};
+use client_rest::{ClientError, ManagerClient, SignUpOutcome};
 use fleet_model::accounts::{
-    AccountSecurity, EmailLinkReceipt, OperatorAccount, SessionSummary, TOTP_CODE_FIELD, TotpKey,
-    TotpRecoveryCodes,
+    AccountSecurity, ConfirmPasswordReset, ConfirmSignUp, DisableTotp, OperatorAccount, SessionSummary,
+    TOTP_CODE_FIELD, TotpKey,
 };
 use fleet_model::sign_up::{PendingSignUp, SignUpDecision};
 use fleet_model::{EmailAddress, SecretString, Session};
-use serde::de::DeserializeOwned;
-use serde_json::{Value, json};
 
 use super::connect;
 use super::login::{prompt_line, read_password, read_secret_file};
@@ -25,10 +23,6 @@ use crate::args::accounts::{
 use crate::exit::CliError;
 use crate::layout::DataDirLayout;
 use crate::output::{TableColumns, age, print_line, print_list, print_one, print_stderr};
-
-const OPERATORS: &str = "/api/v1/fleet/operators";
-const SESSIONS: &str = "/api/v1/session/sessions";
-const SIGN_UPS: &str = "/api/v1/fleet/sign-ups";
 
 const SECURITY_COLUMNS: TableColumns<AccountSecurity> = TableColumns {
     names: &["VERIFIED", "TOTP", "RECOVERY CODES"],
@@ -87,53 +81,61 @@ const SIGN_UP_COLUMNS: TableColumns<PendingSignUp> = TableColumns {
 pub async fn account(connection: &ConnectionArgs, command: AccountCommand) -> Result<()> {
     match command {
         AccountCommand::SignUp { email } => {
-            request_link(&anonymous_client(connection)?, "/api/v1/sign-ups", &email).await?;
+            anonymous_client(connection)?.start_sign_up(email.clone()).await?;
             Ok(print_line(&format!(
                 "A link was sent to {email}. Open it, or pass it to `roadstead account confirm-sign-up`."
             ))?)
         }
         AccountCommand::ConfirmSignUp { organization, name, link } => {
-            let body = json!({"organization": organization, "name": name});
-            let done = format!("Created organization {organization}");
-            use_link(connection, "/api/v1/sign-ups/confirm", body, link, &done).await
+            let client = anonymous_client(connection)?;
+            let (code, password) = read_link(&link)?;
+            let request = ConfirmSignUp { code, organization, name, password, totp_code: None };
+            let send = |totp_code| client.confirm_sign_up(ConfirmSignUp { totp_code, ..request.clone() });
+            let SignUpOutcome::SignedIn(session) = with_second_factor(link.totp_code, send).await? else {
+                return Ok(print_line(
+                    "The operator must approve your sign-up. You will get the decision by email.",
+                )?);
+            };
+            finish_link(connection, session, &format!("Created organization {}", request.organization)).await
         }
         AccountCommand::ResetPassword { email } => {
-            request_link(&anonymous_client(connection)?, "/api/v1/password-resets", &email).await?;
+            anonymous_client(connection)?.start_password_reset(email.clone()).await?;
             Ok(print_line(&format!(
                 "If {email} has an account, a link was sent to it. Open it, or pass it to `roadstead account set-password`."
             ))?)
         }
         AccountCommand::SetPassword(link) => {
-            use_link(connection, "/api/v1/password-resets/confirm", json!({}), link, "Changed your password")
-                .await
+            let client = anonymous_client(connection)?;
+            let (code, password) = read_link(&link)?;
+            let request = ConfirmPasswordReset { code, password, totp_code: None };
+            let send = |totp_code| {
+                client.confirm_password_reset(ConfirmPasswordReset { totp_code, ..request.clone() })
+            };
+            let session = with_second_factor(link.totp_code, send).await?;
+            finish_link(connection, session, "Changed your password").await
         }
         AccountCommand::Status(output_args) => {
-            let security: AccountSecurity =
-                connect(connection)?.client.get("/api/v1/session/security").await?;
+            let security = connect(connection)?.client.account_security().await?;
             print_one(output_args.output, &security, &SECURITY_COLUMNS)
         }
         AccountCommand::VerifyEmail { code_file: None } => {
-            let client = connect(connection)?.client;
-            let sent: EmailLinkReceipt =
-                client.post("/api/v1/session/email-verification", None::<&()>).await?;
+            let sent = connect(connection)?.client.start_email_verification().await?;
             Ok(print_line(&format!(
                 "A link was sent to {}. Open it, or pass it with --code-file.",
                 sent.email
             ))?)
         }
         AccountCommand::VerifyEmail { code_file: Some(file) } => {
-            let client = connect(connection)?.client;
-            let body = json!({"code": read_code(&file)?});
-            client.post::<Value>("/api/v1/session/email-verification/confirm", Some(&body)).await?;
+            connect(connection)?.client.confirm_email_verification(read_code(&file)?).await?;
             Ok(print_line("Your email address is verified.")?)
         }
         AccountCommand::Totp(command) => totp(&connect(connection)?.client, command).await,
         AccountCommand::Session(SessionCommand::List(output_args)) => {
-            let sessions: Vec<SessionSummary> = connect(connection)?.client.all_pages(SESSIONS).await?;
+            let sessions = connect(connection)?.client.sessions().await?;
             print_list(output_args.output, &sessions, &SESSION_COLUMNS)
         }
         AccountCommand::Session(SessionCommand::Delete { id }) => {
-            connect(connection)?.client.delete(&format!("{SESSIONS}/{}", encode_segment(&id))).await?;
+            connect(connection)?.client.end_session(&id).await?;
             Ok(print_line(&format!("Ended session {id}."))?)
         }
     }
@@ -142,24 +144,22 @@ pub async fn account(connection: &ConnectionArgs, command: AccountCommand) -> Re
 async fn totp(client: &ManagerClient, command: TotpCommand) -> Result<()> {
     match command {
         TotpCommand::Enroll { password_stdin, output_args } => {
-            let body = json!({"password": read_password(password_stdin, "Password: ")?});
-            let key: TotpKey = client.post("/api/v1/session/totp", Some(&body)).await?;
+            let key = client.create_totp(read_password(password_stdin, "Password: ")?).await?;
             print_stderr(
                 "Add this key to your authenticator app, and then run `roadstead account totp confirm CODE`.",
             );
             print_one(output_args.output, &key, &KEY_COLUMNS)
         }
         TotpCommand::Confirm { code } => {
-            let body = json!({"code": code});
-            let codes: TotpRecoveryCodes = client.post("/api/v1/session/totp/confirm", Some(&body)).await?;
+            let codes = client.confirm_totp(SecretString::new(code)).await?;
             print_stderr(
                 "The second factor is on. Store these recovery codes. Each one replaces the app once.",
             );
             Ok(print_line(&codes.recovery_codes.join("\n"))?)
         }
         TotpCommand::Disable { code, password_stdin } => {
-            let body = json!({"password": read_password(password_stdin, "Password: ")?, "totp_code": code});
-            client.post::<Value>("/api/v1/session/totp/disable", Some(&body)).await?;
+            let password = read_password(password_stdin, "Password: ")?;
+            client.disable_totp(&DisableTotp { password, totp_code: SecretString::new(code) }).await?;
             Ok(print_line("The second factor is off.")?)
         }
     }
@@ -169,18 +169,17 @@ pub(super) async fn operator(connection: &ConnectionArgs, command: OperatorComma
     let client = connect(connection)?.client;
     match command {
         OperatorCommand::Create { email, output_args } => {
-            let invited: OperatorAccount = client.post(OPERATORS, Some(&json!({"name": email}))).await?;
+            let invited = client.create_operator(email.clone()).await?;
             if !output_args.output.is_table() {
                 return print_one(output_args.output, &invited, &OPERATOR_COLUMNS);
             }
             print_delivery(&email, invited.secret, "roadstead login URL --invitation-file FILE --name NAME")
         }
         OperatorCommand::List(output_args) => {
-            let operators: Vec<OperatorAccount> = client.all_pages(OPERATORS).await?;
-            print_list(output_args.output, &operators, &OPERATOR_COLUMNS)
+            print_list(output_args.output, &client.operators().await?, &OPERATOR_COLUMNS)
         }
         OperatorCommand::Delete { email } => {
-            client.delete(&format!("{OPERATORS}/{}", encode_segment(email.as_str()))).await?;
+            client.delete_operator(&email).await?;
             Ok(print_line(&format!("{email} is no longer an operator."))?)
         }
     }
@@ -188,24 +187,21 @@ pub(super) async fn operator(connection: &ConnectionArgs, command: OperatorComma
 
 pub(super) async fn sign_ups(connection: &ConnectionArgs, command: SignUpCommand) -> Result<()> {
     let client = connect(connection)?.client;
-    let (organization, action, done) = match command {
+    let (decision, done) = match command {
         SignUpCommand::List(output_args) => {
-            let pending: Vec<PendingSignUp> = client.all_pages(SIGN_UPS).await?;
-            return print_list(output_args.output, &pending, &SIGN_UP_COLUMNS);
+            return print_list(output_args.output, &client.pending_sign_ups().await?, &SIGN_UP_COLUMNS);
         }
-        SignUpCommand::Approve { organization } => (organization, "approve", "Approved"),
-        SignUpCommand::Reject { organization } => (organization, "reject", "Rejected"),
+        SignUpCommand::Approve { organization } => (client.approve_sign_up(&organization).await?, "Approved"),
+        SignUpCommand::Reject { organization } => (client.reject_sign_up(&organization).await?, "Rejected"),
     };
 
-    let SignUpDecision { email, notified, .. } =
-        client.post(&format!("{SIGN_UPS}/{organization}/{action}"), None::<&()>).await?;
+    let SignUpDecision { organization, email, notified } = decision;
     let delivery = if notified { "was sent" } else { "could not be sent" };
     Ok(print_line(&format!("{done} the sign-up of {organization}. A message to {email} {delivery}."))?)
 }
 
 pub(super) async fn recover(connection: &ConnectionArgs, email: &EmailAddress) -> Result<()> {
-    let receipt =
-        request_link(&connect(connection)?.client, "/api/v1/fleet/account-recoveries", email).await?;
+    let receipt = connect(connection)?.client.recover_account(email.clone()).await?;
     print_delivery(email, receipt.secret, "roadstead account set-password --code-file FILE")
 }
 
@@ -216,32 +212,17 @@ fn print_delivery(email: &EmailAddress, code: Option<String>, command: &str) -> 
     })?)
 }
 
-async fn request_link(client: &ManagerClient, path: &str, email: &EmailAddress) -> Result<EmailLinkReceipt> {
-    Ok(client.post(path, Some(&json!({"email": email}))).await?)
+/// Reads the link's code and a password.
+fn read_link(link: &EmailLinkArgs) -> Result<(SecretString, SecretString)> {
+    let code = read_code(&link.code_file)?;
+    Ok((code, read_password(link.password_stdin, "Password (at least 12 characters): ")?))
 }
 
-/// Sends `body` with the link's code and a password, and prints `done`.
-async fn use_link(
-    connection: &ConnectionArgs,
-    path: &str,
-    mut body: Value,
-    link: EmailLinkArgs,
-    done: &str,
-) -> Result<()> {
-    let client = anonymous_client(connection)?;
-    body["code"] = json!(read_code(&link.code_file)?);
-    body["password"] = json!(read_password(link.password_stdin, "Password (at least 12 characters): ")?);
-    let response: Value = post_credentials(&client, path, body, link.totp_code).await?;
-    // Only a sign-up that needs an approval starts no session.
-    if response.get("secret").is_none() {
-        return Ok(print_line(
-            "The operator must approve your sign-up. You will get the decision by email.",
-        )?);
-    }
-
-    let session: Session = serde_json::from_value(response)?;
+/// Ends the session that a link has started, and prints `done`.
+async fn finish_link(connection: &ConnectionArgs, session: Session, done: &str) -> Result<()> {
+    let client = client_with_token(connection, &session.secret)?;
     // The session's secret is not stored, so a failed sign-out does no harm.
-    let _ = client_with_token(connection, &session.secret)?.sign_out().await;
+    let _ = client.sign_out().await;
     let server = client.server();
     let email = session.user.email;
     Ok(print_line(&format!("{done}. Sign in with `roadstead login {server} --email {email}`."))?)
@@ -272,31 +253,16 @@ pub(crate) fn needs_second_factor(error: &ClientError) -> bool {
     error.fields().iter().any(|problem| problem.field == TOTP_CODE_FIELD)
 }
 
-/// Sends a request that signs in.
-pub(super) async fn start_session(
-    client: &ManagerClient,
-    path: &str,
-    body: Value,
-    totp_code: Option<String>,
-) -> Result<Session, ClientError> {
-    post_credentials(client, path, body, totp_code).await
-}
-
 /// Sends a request with a password. On a terminal, it asks for the second factor if the account has one.
-async fn post_credentials<T: DeserializeOwned>(
-    client: &ManagerClient,
-    path: &str,
-    mut body: Value,
+pub(super) async fn with_second_factor<T, F: Future<Output = Result<T, ClientError>>>(
     totp_code: Option<String>,
+    send: impl Fn(Option<SecretString>) -> F,
 ) -> Result<T, ClientError> {
     let may_prompt = totp_code.is_none() && std::io::stdin().is_terminal();
-    if let Some(code) = totp_code {
-        body["totp_code"] = code.into();
-    }
-    let error = match client.post::<T>(path, Some(&body)).await {
+    let error = match send(totp_code.map(SecretString::new)).await {
         Err(error) if may_prompt && needs_second_factor(&error) => error,
         outcome => return outcome,
     };
-    body["totp_code"] = prompt_line("Code from your authenticator app: ").map_err(|_| error)?.into();
-    client.post(path, Some(&body)).await
+    let code = prompt_line("Code from your authenticator app: ").map_err(|_| error)?;
+    send(Some(SecretString::new(code))).await
 }

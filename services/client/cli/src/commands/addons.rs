@@ -4,20 +4,18 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use base_ids::Slug;
-use client_rest::{ManagerClient, cluster_path};
-use fleet_model::addon::{AddonCatalogEntry, AddonHealth, ClusterAddon};
+use client_rest::ManagerClient;
+use fleet_model::addon::{
+    AddonCatalogEntry, AddonHealth, ClusterAddon, CreateClusterAddon, UpdateClusterAddon,
+};
 use fleet_model::dry_run::DryRun;
-use serde_json::json;
 
-use super::FleetSession;
 use super::confirm::PlannedChange;
+use super::{FleetSession, TargetCluster};
 use crate::args::addons::{AddonCatalogCommand, AddonCommand};
 use crate::args::{OutputFormat, WaitArgs};
 use crate::exit::CliError;
 use crate::output::{TableColumns, print_line, print_list, print_result, print_stderr, sanitize};
-
-const CATALOG: &str = "/api/v1/addons";
-const OPERATOR_ENTRIES: &str = "/api/v1/fleet/addons";
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -48,25 +46,28 @@ pub(super) async fn run(fleet: &FleetSession, command: AddonCommand) -> Result<(
     let is_new = matches!(command, AddonCommand::Install(_));
 
     match command {
-        AddonCommand::Catalog(output_args) => print_list(
-            output_args.output,
-            &client.all_pages::<AddonCatalogEntry>(CATALOG).await?,
-            &ENTRY_COLUMNS,
-        ),
+        AddonCommand::Catalog(output_args) => {
+            print_list(output_args.output, &client.addon_catalog().await?, &ENTRY_COLUMNS)
+        }
         AddonCommand::List { target, output_args } => {
-            let path = fleet.cluster(&target).await?.path("addons");
-            print_list(output_args.output, &client.all_pages::<ClusterAddon>(&path).await?, &ADDON_COLUMNS)
+            let target = fleet.cluster(&target).await?;
+            print_list(
+                output_args.output,
+                &client.addons(&target.org, &target.cluster).await?,
+                &ADDON_COLUMNS,
+            )
         }
         AddonCommand::Install(args) | AddonCommand::Upgrade(args) => {
-            let path = fleet.cluster(&args.target).await?.path("addons");
-            let addon: ClusterAddon = if is_new {
-                client.post(&path, Some(&json!({"name": args.name, "version": args.addon_version}))).await?
+            let target = fleet.cluster(&args.target).await?;
+            let version = args.addon_version;
+            let addon = if is_new {
+                let request = CreateClusterAddon { name: args.name, version };
+                client.create_addon(&target.org, &target.cluster, &request).await?
             } else {
-                client
-                    .patch(&format!("{path}/{}", args.name), &json!({"version": args.addon_version}))
-                    .await?
+                let patch = UpdateClusterAddon { version };
+                client.update_addon(&target.org, &target.cluster, &args.name, &patch).await?
             };
-            let addon = wait_until_applied(client, &path, addon, &args.wait_args).await?;
+            let addon = wait_until_applied(client, &target, addon, &args.wait_args).await?;
 
             let ClusterAddon { name, version, health, message, .. } = &addon;
             let reason = if message.is_empty() { String::new() } else { format!(" ({message})") };
@@ -83,7 +84,7 @@ pub(super) async fn run(fleet: &FleetSession, command: AddonCommand) -> Result<(
                 return Ok(());
             }
 
-            client.delete(&target.path(&format!("addons/{name}"))).await?;
+            client.delete_addon(&target.org, &target.cluster, &name).await?;
             Ok(print_line(&format!("Add-on {name} is being uninstalled."))?)
         }
     }
@@ -92,7 +93,7 @@ pub(super) async fn run(fleet: &FleetSession, command: AddonCommand) -> Result<(
 /// Fails if one of `names` is not in the catalog, so that no cluster is created for a misspelled add-on.
 pub(super) async fn check_names(client: &ManagerClient, names: &[Slug]) -> Result<()> {
     let entries: Vec<AddonCatalogEntry> =
-        if names.is_empty() { Vec::new() } else { client.all_pages(CATALOG).await? };
+        if names.is_empty() { Vec::new() } else { client.addon_catalog().await? };
     if let Some(name) = names.iter().find(|name| entries.iter().all(|entry| entry.name != **name)) {
         let message = format!("there is no add-on {name}; see `roadstead addon catalog`");
         return Err(CliError::NotFound(message).into());
@@ -107,11 +108,12 @@ pub(super) async fn install_all(
     names: &[Slug],
     wait: &WaitArgs,
 ) -> Result<()> {
-    let path = format!("{}/addons", cluster_path(&cluster.organization, cluster.id));
+    let target = TargetCluster::named(cluster.organization.clone(), cluster.id.into());
     for name in names {
         let install = async {
-            let addon: ClusterAddon = client.post(&path, Some(&json!({"name": name}))).await?;
-            wait_until_applied(client, &path, addon, wait).await
+            let request = CreateClusterAddon { name: name.clone(), version: None };
+            let addon = client.create_addon(&target.org, &target.cluster, &request).await?;
+            wait_until_applied(client, &target, addon, wait).await
         };
         install
             .await
@@ -123,7 +125,7 @@ pub(super) async fn install_all(
 /// Does not wait for health, which a cluster without nodes never reaches.
 async fn wait_until_applied(
     client: &ManagerClient,
-    path: &str,
+    target: &TargetCluster,
     mut addon: ClusterAddon,
     wait: &WaitArgs,
 ) -> Result<ClusterAddon> {
@@ -137,7 +139,7 @@ async fn wait_until_applied(
             bail!("timed out before {} was applied; it continues. {}", addon.name, sanitize(&addon.message));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
-        addon = client.get(&format!("{path}/{}", addon.name)).await?;
+        addon = client.addon(&target.org, &target.cluster, &addon.name).await?;
     }
     if addon.health == AddonHealth::Failed {
         bail!("{}; this is retried until you uninstall the add-on", sanitize(&addon.message));
@@ -148,23 +150,18 @@ async fn wait_until_applied(
 pub(super) async fn catalog(client: &ManagerClient, command: AddonCatalogCommand) -> Result<()> {
     match command {
         AddonCatalogCommand::List(output_args) => {
-            let entries: Vec<AddonCatalogEntry> = client.all_pages(OPERATOR_ENTRIES).await?;
-            print_list(output_args.output, &entries, &ENTRY_COLUMNS)
+            print_list(output_args.output, &client.catalog_entries().await?, &ENTRY_COLUMNS)
         }
         AddonCatalogCommand::Set { file, output_args } => {
             let text = std::fs::read_to_string(&file)
                 .with_context(|| format!("failed to read {}", file.display()))?;
             let entry: AddonCatalogEntry = serde_yaml::from_str(&text)
                 .with_context(|| format!("{} is not a catalog entry", file.display()))?;
-            let path = format!("{OPERATOR_ENTRIES}/{}", entry.name);
-            let stored = match client.patch::<AddonCatalogEntry>(&path, &json!(entry)).await {
-                Err(error) if error.is_not_found() => client.post(OPERATOR_ENTRIES, Some(&entry)).await?,
-                outcome => outcome?,
-            };
+            let stored = client.set_catalog_entry(&entry).await?;
             print_result(output_args.output, &stored, &format!("Saved catalog entry {}.", stored.name))
         }
         AddonCatalogCommand::Delete { name } => {
-            client.delete(&format!("{OPERATOR_ENTRIES}/{name}")).await?;
+            client.delete_catalog_entry(&name).await?;
             Ok(print_line(&format!("Deleted catalog entry {name}."))?)
         }
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use anyhow::{Context, Result};
-use client_rest::encode_segment;
+use client_rest::AuditLog;
 use fleet_model::audit::ControlPlaneLogEntry;
 use fleet_model::audit_policy::DEFAULT_AUDIT_POLICY;
 use jiff::Timestamp;
@@ -117,19 +117,23 @@ const LOG_COLUMNS: TableColumns<ControlPlaneLogEntry> = TableColumns {
 };
 
 pub(super) async fn organization(fleet: &FleetSession, args: OrgAuditArgs) -> Result<()> {
-    management(fleet, &format!("organizations/{}", fleet.org(&args.org_args).await?), args.filter).await
+    management(fleet, AuditLog::Organization(&fleet.org(&args.org_args).await?), args.filter).await
 }
 
-/// Searches the log of `owner`, which is `fleet` or `organizations/NAME`.
-pub(super) async fn management(fleet: &FleetSession, owner: &str, args: ManagementAuditArgs) -> Result<()> {
+/// Searches the log of the fleet or of an organization.
+pub(super) async fn management(
+    fleet: &FleetSession,
+    log: AuditLog<'_>,
+    args: ManagementAuditArgs,
+) -> Result<()> {
     let filters = vec![("actor", args.actor), ("action", args.action), ("cluster", args.cluster)];
-    search(fleet, &format!("/api/v1/{owner}/audit-events"), filters, args.range, &MANAGEMENT_COLUMNS).await
+    search(fleet, log, filters, args.range, &MANAGEMENT_COLUMNS).await
 }
 
 pub(super) async fn cluster(fleet: &FleetSession, command: AuditCommand) -> Result<()> {
     match command {
         AuditCommand::List(args) => {
-            let path = fleet.cluster(&args.target).await?.path("audit-events");
+            let target = fleet.cluster(&args.target).await?;
             let filters = vec![
                 ("user", args.user),
                 ("verb", args.verb),
@@ -137,19 +141,19 @@ pub(super) async fn cluster(fleet: &FleetSession, command: AuditCommand) -> Resu
                 ("namespace", args.namespace),
                 ("name", args.name),
             ];
-            search(fleet, &path, filters, args.range, &KUBERNETES_COLUMNS).await
+            let log = AuditLog::Cluster(&target.org, &target.cluster);
+            search(fleet, log, filters, args.range, &KUBERNETES_COLUMNS).await
         }
         AuditCommand::Policy(AuditPolicyCommand::Get(target)) => {
-            let settings: Value = fleet.client.get(&fleet.cluster(&target).await?.path("settings")).await?;
+            let target = fleet.cluster(&target).await?;
+            let settings = fleet.client.settings(&target.org, &target.cluster).await?;
             print_text(settings["audit"]["policy"].as_str().unwrap_or(DEFAULT_AUDIT_POLICY))
         }
         AuditCommand::Policy(AuditPolicyCommand::Update { target, file, reset }) => {
             let policy = file.as_deref().map(read).transpose()?;
             let target = fleet.cluster(&target).await?;
-            fleet
-                .client
-                .patch::<Value>(&target.path("settings"), &json!({"audit": {"policy": policy}}))
-                .await?;
+            let patch = json!({"audit": {"policy": policy}});
+            fleet.client.update_settings(&target.org, &target.cluster, &patch).await?;
             print_text(&format!(
                 "Cluster {target} has the {} audit policy.",
                 if reset { "default" } else { "new" }
@@ -161,8 +165,8 @@ pub(super) async fn cluster(fleet: &FleetSession, command: AuditCommand) -> Resu
 
 pub(super) async fn logs(fleet: &FleetSession, args: LogsArgs) -> Result<()> {
     let filters = [("component", args.component), ("since", args.since.map(|since| since.to_string()))];
-    let path = with_query(&fleet.cluster(&args.target).await?.path("logs"), &filters);
-    let entries: Vec<ControlPlaneLogEntry> = fleet.client.all_pages(&path).await?;
+    let target = fleet.cluster(&args.target).await?;
+    let entries = fleet.client.control_plane_logs(&target.org, &target.cluster, &filters).await?;
     print_list(args.output_args.output, &entries, &LOG_COLUMNS)
 }
 
@@ -170,9 +174,9 @@ async fn sink(fleet: &FleetSession, command: AuditSinkCommand) -> Result<()> {
     let client = &fleet.client;
     match command {
         AuditSinkCommand::Get { target, output_args } => {
-            let path = fleet.cluster(&target).await?.path("audit-sink");
-            let mut sink: serde_json::Map<String, Value> = client.get(&path).await?;
-            sink.insert("status".to_owned(), client.get(&format!("{path}/status")).await?);
+            let target = fleet.cluster(&target).await?;
+            let mut sink = client.audit_sink(&target.org, &target.cluster).await?;
+            sink.insert("status".to_owned(), client.audit_sink_status(&target.org, &target.cluster).await?);
             print_one(output_args.output, &Value::Object(sink), &SINK_COLUMNS)
         }
         AuditSinkCommand::Update(args) => {
@@ -187,7 +191,7 @@ async fn sink(fleet: &FleetSession, command: AuditSinkCommand) -> Result<()> {
             }
 
             let target = fleet.cluster(&args.target).await?;
-            let sink: Value = client.patch(&target.path("audit-sink"), &patch).await?;
+            let sink = client.update_audit_sink(&target.org, &target.cluster, &json!(patch)).await?;
             let url = sink["url"].as_str().unwrap_or("its sink");
             print_result(
                 args.output_args.output,
@@ -198,7 +202,7 @@ async fn sink(fleet: &FleetSession, command: AuditSinkCommand) -> Result<()> {
         AuditSinkCommand::Delete(target) => {
             let target = fleet.cluster(&target).await?;
             let patch = BTreeMap::from(SINK_FIELDS.map(|field| (field, Value::Null)));
-            client.patch::<Value>(&target.path("audit-sink"), &patch).await?;
+            client.update_audit_sink(&target.org, &target.cluster, &json!(patch)).await?;
             print_text(&format!("Cluster {target} no longer sends its audit log to a sink."))
         }
     }
@@ -207,8 +211,8 @@ async fn sink(fleet: &FleetSession, command: AuditSinkCommand) -> Result<()> {
 /// Prints up to the limit of matching events, and warns of gaps in the log.
 async fn search(
     fleet: &FleetSession,
-    path: &str,
-    mut filters: Vec<(&str, Option<String>)>,
+    log: AuditLog<'_>,
+    mut filters: Vec<(&'static str, Option<String>)>,
     range: AuditRangeArgs,
     columns: &TableColumns<Value>,
 ) -> Result<()> {
@@ -223,8 +227,7 @@ async fn search(
             ("limit", Some((range.limit - events.len()).min(MAX_PAGE_SIZE).to_string())),
             ("continue", next),
         ];
-        let page: Value =
-            fleet.client.get(&with_query(path, &[filters.as_slice(), paging.as_slice()].concat())).await?;
+        let page = fleet.client.audit_events(log, &[filters.as_slice(), paging.as_slice()].concat()).await?;
         events.extend(page["items"].as_array().into_iter().flatten().cloned());
         for gap in gaps(&page) {
             print_stderr(&format!("warning: the log has a gap: {}", sanitize(&gap)));
@@ -235,14 +238,6 @@ async fn search(
         }
     }
     print_list(range.output_args.output, &events, columns)
-}
-
-pub(super) fn with_query(path: &str, parameters: &[(&str, Option<String>)]) -> String {
-    let pairs: Vec<String> = parameters
-        .iter()
-        .filter_map(|(name, value)| Some(format!("{name}={}", encode_segment(value.as_deref()?))))
-        .collect();
-    if pairs.is_empty() { path.to_owned() } else { format!("{path}?{}", pairs.join("&")) }
 }
 
 fn read(file: &Path) -> Result<String> {

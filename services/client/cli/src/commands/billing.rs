@@ -1,14 +1,13 @@
 //! `roadstead billing`, `roadstead fleet plan` and `roadstead fleet prices`.
 
 use anyhow::Result;
-use base_ids::Slug;
-use client_rest::{ManagerClient, encode_segment};
+use client_rest::ManagerClient;
 use fleet_model::billing::{
-    BillingStatement, ClusterAvailability, CostEstimate, CreateEstimate, EstimateLine, StatementLine,
+    BillingStatement, ClusterAvailability, CreateEstimate, EstimateLine, StatementLine,
 };
 use fleet_model::plan::{BillingPlan, OrganizationQuota, Subscription};
 use jiff::Timestamp;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::settings::{SETTING_COLUMNS, to_change, to_patch, to_rows};
 use super::{FleetSession, connect};
@@ -17,9 +16,6 @@ use crate::output::{
     TableColumns, format_duration, print, print_document, print_fields, print_line, print_list, print_one,
     print_raw, print_result,
 };
-
-const PLANS: &str = "/api/v1/fleet/plans";
-const PRICES: &str = "/api/v1/fleet/prices";
 
 const QUOTA_COLUMNS: TableColumns<OrganizationQuota> = TableColumns {
     names: &["NAME", "USED", "LIMIT"],
@@ -96,10 +92,6 @@ fn or_dash(value: Option<impl ToString>) -> String {
     value.map_or_else(|| "-".to_owned(), |value| value.to_string())
 }
 
-fn organization_path(organization: &Slug, rest: &str) -> String {
-    format!("/api/v1/organizations/{organization}/{rest}")
-}
-
 /// Runs a `roadstead billing` command.
 pub async fn billing(connection: &ConnectionArgs, command: BillingCommand) -> Result<()> {
     let fleet = connect(connection)?;
@@ -107,25 +99,22 @@ pub async fn billing(connection: &ConnectionArgs, command: BillingCommand) -> Re
 
     match command {
         BillingCommand::Quotas { org_args, output_args } => {
-            let path = organization_path(&fleet.org(&org_args).await?, "quotas");
-            let quotas: Vec<OrganizationQuota> = client.all_pages(&path).await?;
+            let quotas = client.quotas(&fleet.org(&org_args).await?).await?;
             print_list(output_args.output, &quotas, &QUOTA_COLUMNS)
         }
         BillingCommand::Estimate(args) => estimate(&fleet, args).await,
         BillingCommand::Statement(args) => statement(&fleet, args).await,
         BillingCommand::Availability { target, month, output_args } => {
-            let query = month.map(|month| format!("?month={}", encode_segment(&month))).unwrap_or_default();
-            let path = fleet.cluster(&target).await?.path(&format!("availability{query}"));
-            let availability: ClusterAvailability = client.get(&path).await?;
+            let target = fleet.cluster(&target).await?;
+            let availability = client.availability(&target.org, &target.cluster, month).await?;
             print_one(output_args.output, &availability, &AVAILABILITY_COLUMNS)
         }
         BillingCommand::Subscription { org_args, output_args } => {
-            let path = organization_path(&fleet.org(&org_args).await?, "subscription");
-            let subscription: Subscription = client.get(&path).await?;
+            let subscription = client.subscription(&fleet.org(&org_args).await?).await?;
             print_one(output_args.output, &subscription, &SUBSCRIPTION_COLUMNS)
         }
         BillingCommand::Prices(output_args) => {
-            let prices: Value = client.get(PRICES).await?;
+            let prices = client.prices().await?;
             print(output_args.output, &prices, &to_rows("", &prices), &SETTING_COLUMNS)
         }
     }
@@ -133,33 +122,25 @@ pub async fn billing(connection: &ConnectionArgs, command: BillingCommand) -> Re
 
 pub(super) async fn update_prices(client: &ManagerClient, command: PricesCommand) -> Result<()> {
     let PricesCommand::Update { changes, output_args } = command;
-    let prices: Value = client.patch(PRICES, &to_change(changes)?).await?;
+    let prices = client.update_prices(&to_change(changes)?).await?;
     print_result(output_args.output, &prices, "The new prices apply from the start of the current month.")
 }
 
 pub(super) async fn plan(client: &ManagerClient, command: PlanCommand) -> Result<()> {
     match command {
         PlanCommand::List(output_args) => {
-            let plans: Vec<BillingPlan> = client.all_pages(PLANS).await?;
-            print_list(output_args.output, &plans, &PLAN_COLUMNS)
+            print_list(output_args.output, &client.plans().await?, &PLAN_COLUMNS)
         }
         PlanCommand::Set { name, changes, shard, no_shard, output_args } => {
             let mut body = json!({"limits": to_patch(changes)?});
             if shard.is_some() || no_shard {
                 body["shard"] = json!(shard);
             }
-            let patched = client.patch::<BillingPlan>(&format!("{PLANS}/{name}"), &body).await;
-            let plan: BillingPlan = match patched {
-                Err(error) if error.is_not_found() => {
-                    body["name"] = json!(name);
-                    client.post(PLANS, Some(&body)).await?
-                }
-                patched => patched?,
-            };
+            let plan = client.set_plan(&name, body).await?;
             print_result(output_args.output, &plan, &format!("Saved plan {name}."))
         }
         PlanCommand::Delete { name } => {
-            client.delete(&format!("{PLANS}/{name}")).await?;
+            client.delete_plan(&name).await?;
             Ok(print_line(&format!("Deleted plan {name}."))?)
         }
     }
@@ -181,8 +162,7 @@ async fn estimate(fleet: &FleetSession, args: EstimateArgs) -> Result<()> {
     }
     let request =
         CreateEstimate { node_pools: machines, load_balancers, volume_gib, snapshot_gib, backup_gib };
-    let path = organization_path(&fleet.org(&org_args).await?, "estimates");
-    let estimate: CostEstimate = fleet.client.post(&path, Some(&request)).await?;
+    let estimate = fleet.client.estimate(&fleet.org(&org_args).await?, &request).await?;
     if output_args.output.is_table() {
         print_line(&format!("Total: {} {} per month\n", two_decimals(estimate.total), estimate.currency))?;
     }
@@ -191,10 +171,8 @@ async fn estimate(fleet: &FleetSession, args: EstimateArgs) -> Result<()> {
 
 async fn statement(fleet: &FleetSession, args: StatementArgs) -> Result<()> {
     let month = args.month.unwrap_or_else(|| Timestamp::now().strftime("%Y-%m").to_string());
-    let day = args.day.map(|day| format!("&day={day}")).unwrap_or_default();
-    let rest = format!("statements/{}?hourly={}{day}", encode_segment(&month), args.hourly);
-    let path = organization_path(&fleet.org(&args.org_args).await?, &rest);
-    let statement: BillingStatement = fleet.client.get(&path).await?;
+    let org = fleet.org(&args.org_args).await?;
+    let statement = fleet.client.statement(&org, &month, args.day, args.hourly).await?;
     if args.csv {
         return Ok(print_raw(&statement.to_csv())?);
     }

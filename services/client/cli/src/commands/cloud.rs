@@ -5,16 +5,13 @@ use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use client_rest::ManagerClient;
-use fleet_model::agent_release::{
-    AgentRelease, ClusterAgentUpdate, NodeAgentStatus, parse_version, signed_text,
-};
+use fleet_model::CredentialKind;
+use fleet_model::agent_release::{AgentRelease, NodeAgentStatus, parse_version, signed_text};
 use fleet_model::cloud::{
     CloudAccount, CloudAccountCheck, CloudAccountSetup, CloudOrphan, CloudOrphanDeletion,
-    CloudProviderAccess, CloudProviderSetup, CloudSweep, DeleteCloudOrphans,
+    CloudProviderAccess, CloudProviderSetup, DeleteCloudOrphans,
 };
-use fleet_model::{CredentialKind, MachineType, Page};
 use fleet_release::{FileDigest, ReleaseKey};
-use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::login::{read_password, read_secret_file};
@@ -26,10 +23,6 @@ use crate::args::{ConnectionArgs, OutputFormat};
 use crate::output::{
     TableColumns, age, print, print_line, print_list, print_one, print_result, print_stderr, sanitize,
 };
-
-const PROVIDERS: &str = "/api/v1/fleet/cloud-providers";
-const ORPHANS: &str = "/api/v1/fleet/cloud-orphans";
-const RELEASE: &str = "/api/v1/fleet/agent-release";
 
 const SETUP_COLUMNS: TableColumns<[String; 4]> = TableColumns {
     names: &["PROVIDER", "CREDENTIAL", "EXTERNAL ID", "PRINCIPAL"],
@@ -116,35 +109,18 @@ fn or_dash(value: Option<impl ToString>) -> String {
     value.map_or_else(|| "-".to_owned(), |value| value.to_string())
 }
 
-/// Patches the item `name` of a collection, or creates it.
-async fn upsert<T: DeserializeOwned>(
-    client: &ManagerClient,
-    path: &str,
-    name: &str,
-    mut body: Value,
-) -> Result<T> {
-    match client.patch::<T>(&format!("{path}/{name}"), &body).await {
-        Err(error) if error.is_not_found() => {}
-        patched => return Ok(patched?),
-    }
-    body["name"] = json!(name);
-    Ok(client.post(path, Some(&body)).await?)
-}
-
 pub(super) async fn account(fleet: &FleetSession, command: CloudAccountCommand) -> Result<()> {
     use CloudAccountCommand::{Check, Delete, Get, List, Set, Setup};
     let org_args = match &command {
         Setup { org_args, .. } | List { org_args, .. } | Delete { org_args, .. } => org_args,
         Set { args, .. } | Get(args) | Check(args) => &args.org_args,
     };
-    let organization = format!("/api/v1/organizations/{}", fleet.org(org_args).await?);
+    let org = fleet.org(org_args).await?;
     let client = &fleet.client;
-    let path = format!("{organization}/cloud-accounts");
 
     match command {
         Setup { output_args, .. } => {
-            let setup: CloudAccountSetup = client.get(&format!("{organization}/cloud-account-setup")).await?;
-            print_setup(output_args.output, &setup)
+            print_setup(output_args.output, &client.cloud_account_setup(&org).await?)
         }
         Set { role_arn, application_credential_id, application_credential_secret_file, subnet_ids, args } => {
             let body = json!({
@@ -153,7 +129,7 @@ pub(super) async fn account(fleet: &FleetSession, command: CloudAccountCommand) 
                 "application_credential_secret": application_credential_secret_file.as_deref().map(read_secret).transpose()?,
                 "subnet_ids": subnet_ids,
             });
-            let saved: CloudAccount = upsert(client, &path, args.provider.as_str(), body).await?;
+            let saved = client.set_cloud_account(&org, &args.provider, body).await?;
             print_result(
                 args.output_args.output,
                 &saved,
@@ -161,15 +137,14 @@ pub(super) async fn account(fleet: &FleetSession, command: CloudAccountCommand) 
             )
         }
         Get(args) => {
-            let account: CloudAccount = client.get(&format!("{path}/{}", args.provider)).await?;
+            let account = client.cloud_account(&org, &args.provider).await?;
             print_one(args.output_args.output, &account, &ACCOUNT_COLUMNS)
         }
         List { output_args, .. } => {
-            print_list(output_args.output, &client.all_pages::<CloudAccount>(&path).await?, &ACCOUNT_COLUMNS)
+            print_list(output_args.output, &client.cloud_accounts(&org).await?, &ACCOUNT_COLUMNS)
         }
         Check(args) => {
-            let check: CloudAccountCheck =
-                client.post(&format!("{path}/{}/check", args.provider), None::<&()>).await?;
+            let check = client.check_cloud_account(&org, &args.provider).await?;
             print_one(args.output_args.output, &check, &CHECK_COLUMNS)?;
             ensure!(
                 check.missing_permissions.is_empty() && check.problems.is_empty(),
@@ -178,7 +153,7 @@ pub(super) async fn account(fleet: &FleetSession, command: CloudAccountCommand) 
             Ok(())
         }
         Delete { provider, .. } => {
-            client.delete(&format!("{path}/{provider}")).await?;
+            client.delete_cloud_account(&org, &provider).await?;
             Ok(print_line(&format!("Deleted the cloud account at {provider}."))?)
         }
     }
@@ -216,8 +191,8 @@ fn print_setup(output: OutputFormat, setup: &CloudAccountSetup) -> Result<()> {
 pub(super) async fn provider(client: &ManagerClient, command: CloudProviderCommand) -> Result<()> {
     match command {
         CloudProviderCommand::List(output_args) => {
-            let mut rules: Vec<CloudProviderAccess> = client.all_pages(PROVIDERS).await?;
-            for offered in client.all_pages::<MachineType>("/api/v1/machine-types").await? {
+            let mut rules = client.provider_access().await?;
+            for offered in client.machine_types().await? {
                 if rules.iter().all(|rule| rule.name.as_str() != offered.provider) {
                     rules.push(CloudProviderAccess { name: offered.provider.parse()?, organizations: None });
                 }
@@ -225,8 +200,7 @@ pub(super) async fn provider(client: &ManagerClient, command: CloudProviderComma
             print_list(output_args.output, &rules, &ACCESS_COLUMNS)
         }
         CloudProviderCommand::Allow { provider, organizations, all, none } => {
-            let body = json!({"organizations": (none || !all).then_some(organizations)});
-            let rule: CloudProviderAccess = upsert(client, PROVIDERS, provider.as_str(), body).await?;
+            let rule = client.set_provider_access(&provider, (none || !all).then_some(organizations)).await?;
             let allowed = match rule.organizations {
                 None => "All organizations".to_owned(),
                 Some(names) if names.is_empty() => "No organization".to_owned(),
@@ -238,7 +212,7 @@ pub(super) async fn provider(client: &ManagerClient, command: CloudProviderComma
 }
 
 pub(super) async fn orphans(client: &ManagerClient, command: CloudOrphansCommand) -> Result<()> {
-    let sweep: CloudSweep = client.get(ORPHANS).await?;
+    let sweep = client.cloud_orphans().await?;
     sweep.failures.iter().for_each(|failure| print_stderr(&format!("warning: {}", sanitize(failure))));
     let (ids, confirm) = match command {
         CloudOrphansCommand::List(output_args) => {
@@ -251,9 +225,7 @@ pub(super) async fn orphans(client: &ManagerClient, command: CloudOrphansCommand
         let found = sweep.items.iter().find(|orphan| orphan.id == id);
         items.push(found.with_context(|| format!("{id} is not an orphan; nothing was deleted"))?.to_ref());
     }
-    let request = DeleteCloudOrphans { items, confirm };
-    let outcomes: Page<CloudOrphanDeletion> =
-        client.post(&format!("{ORPHANS}/deletions"), Some(&request)).await?;
+    let outcomes = client.delete_cloud_orphans(&DeleteCloudOrphans { items, confirm }).await?;
     for CloudOrphanDeletion { kind, id, error } in &outcomes.items {
         print_line(&sanitize(&format!("{kind} {id}: {}", error.as_deref().unwrap_or("deleted"))))?;
     }
@@ -266,7 +238,7 @@ pub(super) async fn agents(
     target: &TargetCluster,
     output: OutputFormat,
 ) -> Result<()> {
-    let update: ClusterAgentUpdate = client.get(&target.path("agent-update")).await?;
+    let update = client.agent_update(&target.org, &target.cluster).await?;
     print(output, &update, &update.items, &NODE_COLUMNS)
 }
 
@@ -281,7 +253,7 @@ pub(super) async fn agent_release(connection: &ConnectionArgs, command: AgentRel
             return Ok(print_line(&serde_json::to_string_pretty(&signed)?)?);
         }
         AgentReleaseCommand::Status(output_args) => {
-            let release: AgentRelease = connect(connection)?.client.get(RELEASE).await?;
+            let release = connect(connection)?.client.agent_release().await?;
             return print_one(output_args.output, &release, &RELEASE_COLUMNS);
         }
         AgentReleaseCommand::Pause => json!({"paused": true}),
@@ -301,7 +273,7 @@ pub(super) async fn agent_release(connection: &ConnectionArgs, command: AgentRel
         }
     };
 
-    let release: AgentRelease = connect(connection)?.client.patch(RELEASE, &patch).await?;
+    let release = connect(connection)?.client.update_agent_release(&patch).await?;
     print_one(OutputFormat::Table, &release, &RELEASE_COLUMNS)
 }
 

@@ -1,10 +1,8 @@
 //! `roadstead cluster upgrade` and `roadstead cluster rollback`.
 
 use anyhow::{Context, Result, ensure};
-use client_rest::{cluster_path, encode_segment};
 use fleet_model::cluster_upgrade::{RollBackCluster, UpgradeCluster, UpgradeFinding, UpgradeReport};
 use fleet_model::dry_run::DryRun;
-use fleet_model::{Cluster, Operation};
 
 use super::confirm::PlannedChange;
 use super::{FleetSession, wait};
@@ -28,20 +26,20 @@ pub(super) async fn run(fleet: &FleetSession, command: ClusterUpgradeCommand) ->
         &command;
     let client = &fleet.client;
     let target = fleet.cluster(&args.target).await?;
-    let path = cluster_path(&target.org, &target.cluster);
+    let fetch_report = |version| client.upgrade_report(&target.org, &target.cluster, version);
     let output = args.output_args.output;
     let version = args.to.clone();
     let force = args.force;
 
-    let operation: Operation = match &command {
+    let operation = match &command {
         ClusterUpgradeCommand::Upgrade { finalize: true, .. } => {
-            let cluster: Cluster = client.post(&format!("{path}/upgrade/finalize"), None::<&()>).await?;
+            let cluster = client.finalize_cluster_upgrade(&target.org, &target.cluster).await?;
             let sentence =
                 format!("The upgrade of cluster {target} to {} is final.", cluster.kubernetes_version);
             return print_result(output, &cluster, &sentence);
         }
         ClusterUpgradeCommand::Upgrade { rehearse, confirm_args, .. } => {
-            let report = fetch_report(fleet, &path, version.as_deref()).await?;
+            let report = fetch_report(version.clone()).await?;
             if args.check {
                 return print_report(args, &report);
             }
@@ -58,25 +56,22 @@ pub(super) async fn run(fleet: &FleetSession, command: ClusterUpgradeCommand) ->
             }
 
             let request = UpgradeCluster { version, rehearse: *rehearse, force };
-            client.post(&format!("{path}/upgrade"), Some(&request)).await?
+            client.upgrade_cluster(&target.org, &target.cluster, &request).await?
         }
         ClusterUpgradeCommand::Rollback(_) if args.check => {
-            let previous = fetch_report(fleet, &path, None).await?.rollback_version;
+            let previous = fetch_report(None).await?.rollback_version;
             let version =
                 version.or(previous).context("the cluster has no upgrade that can be rolled back")?;
-            return print_report(args, &fetch_report(fleet, &path, Some(&version)).await?);
+            return print_report(args, &fetch_report(Some(version)).await?);
         }
         ClusterUpgradeCommand::Rollback(_) => {
-            client.post(&format!("{path}/rollback"), Some(&RollBackCluster { version, force })).await?
+            client
+                .roll_back_cluster(&target.org, &target.cluster, &RollBackCluster { version, force })
+                .await?
         }
     };
 
     wait::report_message(client, operation, &args.wait, output).await
-}
-
-async fn fetch_report(fleet: &FleetSession, path: &str, version: Option<&str>) -> Result<UpgradeReport> {
-    let query = version.map(|version| format!("?version={}", encode_segment(version))).unwrap_or_default();
-    Ok(fleet.client.get(&format!("{path}/upgrade{query}")).await?)
 }
 
 fn print_report(args: &VersionChangeArgs, report: &UpgradeReport) -> Result<()> {

@@ -128,12 +128,11 @@ pub async fn cluster(connection: &ConnectionArgs, command: ClusterCommand) -> Re
         }
         ClusterCommand::List { deleted, selector, org_args, output_args } => {
             let org = fleet.org(&org_args).await?;
-            let list = if deleted { "deleted-clusters" } else { "clusters" };
-            let path = format!("/api/v1/organizations/{org}/{list}{}", selector_query(selector));
-            let clusters: Vec<Cluster> = client.all_pages(&path).await?;
             if deleted {
+                let clusters = client.select_deleted_clusters(&org, selector).await?;
                 return print_list(output_args.output, &clusters, &deletion::DELETED_COLUMNS);
             }
+            let clusters = client.select_clusters(&org, selector).await?;
             clusters.iter().for_each(warn_if_unavailable);
             print_list(output_args.output, &clusters, &CLUSTER_COLUMNS)
         }
@@ -316,11 +315,6 @@ pub async fn operation(connection: &ConnectionArgs, command: OperationCommand) -
             print_result(output_args.output, &operation, &format!("Canceled operation {id}."))
         }
     }
-}
-
-/// Returns the query string for a `--selector`.
-pub(super) fn selector_query(selector: Option<String>) -> String {
-    selector.map(|text| format!("?label_selector={}", client_rest::encode_segment(&text))).unwrap_or_default()
 }
 
 pub(super) fn labels_patch(change: LabelChange) -> LabelsPatch {

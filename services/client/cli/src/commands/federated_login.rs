@@ -40,7 +40,7 @@ pub(super) async fn sign_in(
             token: SecretString::new(super::read_connection_file(file, "OIDC token", true)?.trim()),
         };
         let client = super::new_client(server, ca_pem, "")?;
-        return Ok(Some(client.post("/api/v1/token-exchanges", Some(&request)).await?));
+        return Ok(Some(client.exchange_token(&request).await?));
     }
 
     let page = match &args.sso {
@@ -71,7 +71,7 @@ pub(super) async fn sign_in(
     let code = tokio::time::timeout(TIMEOUT, wait_for_code(&listener, &challenge)).await;
     let code = code.context("the sign-in was not completed within 15 minutes")??;
     let request = RedeemCliCode { code: SecretString::new(code), verifier: SecretString::new(verifier) };
-    Ok(Some(client.post("/api/v1/cli-sign-ins", Some(&request)).await?))
+    Ok(Some(client.redeem_cli_code(&request).await?))
 }
 
 /// Failures are ignored, because the URL has been printed.

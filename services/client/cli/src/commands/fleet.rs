@@ -25,7 +25,9 @@ pub(super) async fn run(
         FleetCommand::Grant(verb) => super::access::create_grant(&connect(connection)?, verb).await,
         FleetCommand::Plan(verb) => super::billing::plan(&connect(connection)?.client, verb).await,
         FleetCommand::Prices(verb) => super::billing::update_prices(&connect(connection)?.client, verb).await,
-        FleetCommand::Audit(args) => super::audit::management(&connect(connection)?, "fleet", args).await,
+        FleetCommand::Audit(args) => {
+            super::audit::management(&connect(connection)?, client_rest::AuditLog::Fleet, args).await
+        }
         FleetCommand::Init(_) => Err(needs_server()),
         FleetCommand::VerifyBackups(output_args) => {
             super::backup::verify_backups(&connect(connection)?.client, output_args.output).await

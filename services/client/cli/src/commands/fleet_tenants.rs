@@ -1,12 +1,10 @@
 //! `roadstead fleet org …` and `roadstead fleet cluster …`.
 
 use anyhow::Result;
-use base_ids::Slug;
 use client_rest::ManagerClient;
-use fleet_model::plan::Subscription;
 use fleet_model::replication::MoveReplica;
 use fleet_model::store::UpdateStorage;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::{FleetSession, retained_volumes, shards, wait};
 use crate::args::{FleetClusterCommand, FleetOrgCommand, OutputFormat};
@@ -19,7 +17,7 @@ pub(super) async fn org(client: &ManagerClient, command: FleetOrgCommand) -> Res
             print_result(output_args.output, &created, &format!("Created organization {name}."))
         }
         FleetOrgCommand::Update { name, plan, output_args } => {
-            let subscription = update_subscription(client, &name, json!({"plan": plan})).await?;
+            let subscription = client.update_subscription(&name, &json!({"plan": plan})).await?;
             print_result(
                 output_args.output,
                 &subscription,
@@ -27,12 +25,13 @@ pub(super) async fn org(client: &ManagerClient, command: FleetOrgCommand) -> Res
             )
         }
         FleetOrgCommand::Suspend { name, reason } => {
-            update_subscription(client, &name, json!({"suspended": true, "suspension_reason": reason}))
-                .await?;
+            let patch = json!({"suspended": true, "suspension_reason": reason});
+            client.update_subscription(&name, &patch).await?;
             print_text(&format!("Organization {name} is suspended."))
         }
         FleetOrgCommand::Resume { name } => {
-            update_subscription(client, &name, json!({"suspended": false, "suspension_reason": null}))
+            client
+                .update_subscription(&name, &json!({"suspended": false, "suspension_reason": null}))
                 .await?;
             print_text(&format!("Organization {name} is no longer suspended."))
         }
@@ -52,10 +51,6 @@ pub(super) async fn org(client: &ManagerClient, command: FleetOrgCommand) -> Res
             print_text(&format!("Deleted organization {name}."))
         }
     }
-}
-
-async fn update_subscription(client: &ManagerClient, org: &Slug, patch: Value) -> Result<Subscription> {
-    Ok(client.patch(&format!("/api/v1/organizations/{org}/subscription"), &patch).await?)
 }
 
 pub(super) async fn cluster(fleet: &FleetSession, command: FleetClusterCommand) -> Result<()> {

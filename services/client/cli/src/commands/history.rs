@@ -2,14 +2,13 @@
 
 use anyhow::Result;
 use api_machinery::json::items;
-use client_rest::{ManagerClient, encode_segment};
+use client_rest::{ManagerClient, cluster_path, encode_segment};
 use fleet_model::ApiToken;
 use fleet_model::backup::{RestoreTarget, Undelete};
-use fleet_model::history::{ChangePage, MAX_CHANGES_PER_PAGE, ObjectChange};
+use fleet_model::history::{MAX_CHANGES_PER_PAGE, ObjectChange};
 use serde_json::Value;
 
 use super::FleetSession;
-use super::audit::with_query;
 use crate::args::history::{DiffArgs, HistoryArgs, HistoryCommand};
 use crate::exit::CliError;
 use crate::output::{TableColumns, print_line, print_list, print_stderr, sanitize};
@@ -55,7 +54,7 @@ pub(super) async fn run(fleet: &FleetSession, command: HistoryCommand) -> Result
 }
 
 async fn history(fleet: &FleetSession, args: HistoryArgs) -> Result<()> {
-    let path = fleet.cluster(&args.target).await?.path("proxy/history/changes");
+    let target = fleet.cluster(&args.target).await?;
     let mut parts = args.object.iter().flat_map(|object| object.splitn(2, '/')).map(str::to_owned);
     let filters = [
         ("resource", parts.next()),
@@ -72,8 +71,8 @@ async fn history(fleet: &FleetSession, args: HistoryArgs) -> Result<()> {
     while changes.len() < args.range.limit {
         let limit = (args.range.limit - changes.len()).min(MAX_CHANGES_PER_PAGE);
         let paging = [("limit", Some(limit.to_string())), ("continue", next)];
-        let url = with_query(&path, &[filters.as_slice(), paging.as_slice()].concat());
-        let page: ChangePage = fleet.client.get(&url).await?;
+        let query = [filters.as_slice(), paging.as_slice()].concat();
+        let page = fleet.client.object_changes(&target.org, &target.cluster, &query).await?;
         if page.oldest.is_none() {
             print_stderr("the cluster has no backup, so it has no history");
         }
@@ -112,7 +111,7 @@ fn describe_user(user: &str, tokens: &[ApiToken]) -> String {
 async fn diff(fleet: &FleetSession, args: DiffArgs) -> Result<()> {
     let client = &fleet.client;
     let target = fleet.cluster(&args.target).await?;
-    let proxy = target.path("proxy");
+    let proxy = format!("{}/proxy", cluster_path(&target.org, &target.cluster));
     let (resource, name) = &args.object;
 
     let mut versions = [Value::Null, Value::Null];

@@ -1,10 +1,7 @@
 //! `roadstead cluster rotation`.
 
 use anyhow::Result;
-use fleet_model::Operation;
-use fleet_model::key_rotation::{
-    ClusterKeys, FinishRotation, RotationPendingNode, RotationTarget, StartRotation,
-};
+use fleet_model::key_rotation::{FinishRotation, RotationPendingNode, RotationTarget, StartRotation};
 
 use super::{FleetSession, wait};
 use crate::args::key_rotation::{ClusterRotationCommand, RotationTargetArg};
@@ -33,16 +30,16 @@ pub(super) async fn run(fleet: &FleetSession, command: ClusterRotationCommand) -
     };
     let client = &fleet.client;
 
-    let keys: ClusterKeys = match &command {
+    let keys = match &command {
         Start { target, hold, wait: wait_args, .. } => {
             let request = StartRotation { target: to_target(*target), hold: *hold };
-            let operation: Operation = client.post(&cluster.path("rotations"), Some(&request)).await?;
+            let operation = client.start_rotation(&cluster.org, &cluster.cluster, &request).await?;
             return wait::report_message(client, operation, wait_args, output).await;
         }
-        Status(_) => client.get(&cluster.path("rotation")).await?,
+        Status(_) => client.cluster_keys(&cluster.org, &cluster.cluster).await?,
         Finish { target, force, .. } => {
             let request = FinishRotation { target: target.map(to_target), force: *force };
-            let keys: ClusterKeys = client.post(&cluster.path("rotation/finish"), Some(&request)).await?;
+            let keys = client.finish_rotation(&cluster.org, &cluster.cluster, &request).await?;
             return print_result(output, &keys, &format!("Cluster {cluster} no longer trusts the old key."));
         }
     };

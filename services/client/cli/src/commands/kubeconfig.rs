@@ -16,9 +16,9 @@ use base_files::{ensure_private_dir, read_text, write_private};
 use base_ids::Slug;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use client_rest::{ManagerClient, cluster_path};
+use client_rest::ManagerClient;
 use fleet_model::access::ClusterAccessToken;
-use fleet_model::{Cluster, ClusterRef, CreateKubeconfig};
+use fleet_model::{Cluster, CreateKubeconfig};
 use serde_json::{Value, json};
 
 use super::FleetSession;
@@ -128,7 +128,7 @@ async fn exec_kubeconfig(
     connection: &ConnectionArgs,
     cluster: &Cluster,
 ) -> Result<Value> {
-    let token = request_token(fleet, &cluster.organization, &ClusterRef::Id(cluster.id)).await?;
+    let token = fleet.client.cluster_token(&cluster.organization, cluster.id).await?;
     Ok(with_exec_plugin(cluster, &token, exec_config(connection, cluster)?))
 }
 
@@ -167,7 +167,7 @@ pub(super) async fn print_token(fleet: &FleetSession, selection: &ClusterSelecti
 
     // Finding the default organization may need the manager too.
     let request = async {
-        let issued = request_token(fleet, &fleet.org(&org_args).await?, &cluster).await?;
+        let issued = fleet.client.cluster_token(&fleet.org(&org_args).await?, &cluster).await?;
         anyhow::Ok(BearerToken { token: issued.token, expires_at: issued.expires_at })
     };
     let token = match token_cache::directory() {
@@ -183,10 +183,6 @@ pub(super) async fn print_token(fleet: &FleetSession, selection: &ClusterSelecti
     let status = json!({"token": token.token, "expirationTimestamp": format!("{:.0}", token.expires_at)});
     let credential = json!({"apiVersion": EXEC_API_VERSION, "kind": "ExecCredential", "status": status});
     Ok(print_line(&credential.to_string())?)
-}
-
-async fn request_token(fleet: &FleetSession, org: &Slug, cluster: &ClusterRef) -> Result<ClusterAccessToken> {
-    Ok(fleet.client.post(&format!("{}/token", cluster_path(org, cluster)), None::<&()>).await?)
 }
 
 fn with_exec_plugin(cluster: &Cluster, token: &ClusterAccessToken, exec: Value) -> Value {

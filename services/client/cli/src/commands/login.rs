@@ -13,10 +13,11 @@ use anyhow::{Context, Result, bail};
 use base_files::write_private;
 use base_ids::Slug;
 use client_rest::{ClientError, ManagerClient};
-use fleet_model::{AcceptInvitation, Identity, SecretString};
+use fleet_model::{AcceptInvitation, CreateSession, Identity, SecretString};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
+use super::accounts::with_second_factor;
 use super::new_client;
 use super::session::DefaultCluster;
 use crate::args::{ConnectionArgs, LoginArgs, OutputArgs};
@@ -106,14 +107,9 @@ pub async fn login(args: LoginArgs) -> Result<()> {
                 password: read_password(args.password_stdin, "New password (at least 12 characters): ")?,
             };
             let client = new_client(&server, &ca_pem, "")?;
-            let body = serde_json::to_value(&request)?;
-            let session = super::accounts::start_session(
-                &client,
-                "/api/v1/invitations/accept",
-                body,
-                args.totp_code.clone(),
-            )
-            .await?;
+            let send =
+                |totp_code| client.accept_invitation(AcceptInvitation { totp_code, ..request.clone() });
+            let session = with_second_factor(args.totp_code.clone(), send).await?;
             (session.secret, Some(session.expires_at))
         }
         (None, None) => {
@@ -123,11 +119,10 @@ pub async fn login(args: LoginArgs) -> Result<()> {
             };
             let password = read_password(args.password_stdin, "Password: ")?;
             let client = new_client(&server, &ca_pem, "")?;
-            let body = serde_json::json!({"email": email, "password": password});
+            let request = CreateSession { email, password, totp_code: None };
+            let send = |totp_code| client.create_session(CreateSession { totp_code, ..request.clone() });
             let session =
-                super::accounts::start_session(&client, "/api/v1/sessions", body, args.totp_code.clone())
-                    .await
-                    .map_err(explain_sign_in_error)?;
+                with_second_factor(args.totp_code.clone(), send).await.map_err(explain_sign_in_error)?;
             (session.secret, Some(session.expires_at))
         }
     };

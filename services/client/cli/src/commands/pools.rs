@@ -7,7 +7,7 @@ use fleet_model::dry_run::DryRun;
 use fleet_model::{ClusterRef, CreateNodePool, MachineAction, NodePool, NodePoolRef, UpdateNodePool};
 use serde_json::{Value, json};
 
-use super::clusters::{labels_patch, selector_query};
+use super::clusters::labels_patch;
 use super::confirm::{PlannedChange, counted};
 use super::settings::{SETTING_COLUMNS, to_patch, to_rows};
 use super::{TargetCluster, connect, machines, wait};
@@ -110,8 +110,9 @@ pub async fn node_pool(connection: &ConnectionArgs, command: NodePoolCommand) ->
             print_result(output_args.output, &created, &describe(&target.org, &created))
         }
         NodePoolCommand::List { selector, target, output_args } => {
-            let path = fleet.cluster(&target).await?.path(&format!("nodepools{}", selector_query(selector)));
-            print_list(output_args.output, &client.all_pages::<NodePool>(&path).await?, &POOL_COLUMNS)
+            let target = fleet.cluster(&target).await?;
+            let pools = client.select_node_pools(&target.org, &target.cluster, selector).await?;
+            print_list(output_args.output, &pools, &POOL_COLUMNS)
         }
         NodePoolCommand::Get { pool, target, output_args } => {
             let target = fleet.cluster(&target).await?;

@@ -2,8 +2,7 @@
 
 use anyhow::{Result, bail};
 use base_ids::{ClusterId, Slug};
-use client_rest::{ManagerClient, encode_segment};
-use fleet_model::Page;
+use client_rest::ManagerClient;
 use fleet_model::cloud::RetainedVolume;
 
 use super::FleetSession;
@@ -36,10 +35,6 @@ const COLUMNS: TableColumns<RetainedVolume> = TableColumns {
     },
 };
 
-async fn list(client: &ManagerClient, org: &Slug) -> Result<Vec<RetainedVolume>> {
-    Ok(client.all_pages(&format!("/api/v1/organizations/{org}/retained-volumes")).await?)
-}
-
 pub(super) async fn run(fleet: &FleetSession, command: RetainedVolumeCommand) -> Result<()> {
     use RetainedVolumeCommand::{Delete, List};
     let (List { org_args, .. } | Delete { org_args, .. }) = &command;
@@ -47,9 +42,11 @@ pub(super) async fn run(fleet: &FleetSession, command: RetainedVolumeCommand) ->
     let client = &fleet.client;
 
     match command {
-        List { output_args, .. } => print_list(output_args.output, &list(client, &org).await?, &COLUMNS),
+        List { output_args, .. } => {
+            print_list(output_args.output, &client.retained_volumes(&org).await?, &COLUMNS)
+        }
         Delete { ids, confirm_args, .. } => {
-            let mut volumes = list(client, &org).await?;
+            let mut volumes = client.retained_volumes(&org).await?;
             volumes.retain(|volume| ids.contains(&volume.id));
             if let Some(id) = ids.iter().find(|id| volumes.iter().all(|volume| volume.id != **id)) {
                 bail!(CliError::NotFound(format!("{org} has no retained volume {id}; nothing was deleted")));
@@ -64,8 +61,7 @@ pub(super) async fn run(fleet: &FleetSession, command: RetainedVolumeCommand) ->
             }
 
             for RetainedVolume { kind, id, provider, .. } in &volumes {
-                let item = format!("{}/{}", encode_segment(provider), encode_segment(id));
-                client.delete(&format!("/api/v1/organizations/{org}/retained-volumes/{item}")).await?;
+                client.delete_retained_volume(&org, provider, id).await?;
                 print_line(&sanitize(&format!("Deleted {kind} {id}.")))?;
             }
             Ok(())
@@ -74,15 +70,14 @@ pub(super) async fn run(fleet: &FleetSession, command: RetainedVolumeCommand) ->
 }
 
 pub(super) async fn notify(client: &ManagerClient, org: &Slug, output: OutputFormat) -> Result<()> {
-    let path = format!("/api/v1/organizations/{org}/retained-volume-notices");
-    let notified: Page<RetainedVolume> = client.post(&path, None::<&()>).await?;
+    let notified = client.notify_retained_volumes(org).await?;
     let volumes = counted(notified.items.len(), "retained volume");
     print_result(output, &notified, &format!("The admins of {org} have a notice for {volumes}."))
 }
 
 /// Tells the user about the volumes that a purge has left. The purge has succeeded, so a failure is ignored.
 pub(super) async fn print_hint(client: &ManagerClient, org: &Slug, cluster: ClusterId) {
-    let volumes = list(client, org).await.unwrap_or_default();
+    let volumes = client.retained_volumes(org).await.unwrap_or_default();
     let count = volumes.iter().filter(|volume| volume.cluster_id == cluster).count();
     if count > 0 {
         print_stderr(&format!(

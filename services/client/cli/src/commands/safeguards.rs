@@ -3,17 +3,13 @@
 use anyhow::Result;
 use client_rest::ManagerClient;
 use fleet_model::clock::ConfirmClock;
-use fleet_model::safeguards::{
-    ApplyBrake, Brake, EnforcedSafeguards, Safeguard, SafeguardMode, SafeguardStatus,
-};
+use fleet_model::safeguards::{Safeguard, SafeguardMode, SafeguardStatus};
 use jiff::Timestamp;
 use serde_json::json;
 
 use crate::args::OutputFormat;
 use crate::args::safeguards::{BrakeCommand, DataSafetyCommand, ModeChoice, SafeguardCommand};
 use crate::output::{TableColumns, print_line, print_list, sanitize};
-
-const BRAKE: &str = "/api/v1/fleet/brake";
 
 const COLUMNS: TableColumns<SafeguardStatus> = TableColumns {
     names: &["NAME", "MODE", "ALERT"],
@@ -26,22 +22,21 @@ const COLUMNS: TableColumns<SafeguardStatus> = TableColumns {
 pub(super) async fn run(client: &ManagerClient, command: DataSafetyCommand) -> Result<()> {
     let message = match command {
         DataSafetyCommand::Brake(BrakeCommand::Apply { reason }) => {
-            let brake: Brake = client.post(BRAKE, Some(&ApplyBrake { reason })).await?;
+            let brake = client.apply_brake(reason).await?;
             format!("{brake}; cells follow within ten seconds")
         }
         DataSafetyCommand::Brake(BrakeCommand::Release) => {
-            client.delete(BRAKE).await?;
+            client.release_brake().await?;
             "the brake is released".to_owned()
         }
         DataSafetyCommand::ConfirmClock => {
-            let request = ConfirmClock { now: Timestamp::now() };
-            let confirmed: ConfirmClock = client.post("/api/v1/fleet/confirm-clock", Some(&request)).await?;
+            let confirmed = client.confirm_clock(&ConfirmClock { now: Timestamp::now() }).await?;
             format!("the fleet's time is {:.0}", confirmed.now)
         }
         DataSafetyCommand::Safeguard(SafeguardCommand::List(args)) => return list(client, args.output).await,
         DataSafetyCommand::Safeguard(SafeguardCommand::Set { name, mode }) => {
             let patch = json!({name.replace('-', "_"): mode == ModeChoice::Enforced});
-            let _: EnforcedSafeguards = client.patch("/api/v1/fleet/safeguards", &patch).await?;
+            client.update_safeguards(&patch).await?;
             return list(client, OutputFormat::Table).await;
         }
     };

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result, bail};
 use base_ids::{ClusterId, Slug};
-use client_rest::{ManagerClient, cluster_path};
+use client_rest::ManagerClient;
 use fleet_model::{Cluster, ClusterRef, Identity};
 use serde::{Deserialize, Serialize};
 
@@ -66,11 +66,6 @@ pub(super) struct TargetCluster {
 impl TargetCluster {
     pub(super) fn named(org: Slug, cluster: ClusterRef) -> TargetCluster {
         TargetCluster { org, cluster, default_name: None }
-    }
-
-    /// Returns the REST path of one of the cluster's resources.
-    pub(super) fn path(&self, resource: &str) -> String {
-        format!("{}/{resource}", cluster_path(&self.org, &self.cluster))
     }
 }
 

@@ -21,7 +21,7 @@ pub(super) async fn run(fleet: &FleetSession, command: ClusterSettingsCommand) -
     match command {
         ClusterSettingsCommand::Get { target, output_args } => {
             let target = fleet.cluster(&target).await?;
-            let settings: Value = client.get(&target.path("settings")).await?;
+            let settings = client.settings(&target.org, &target.cluster).await?;
 
             // The defaults are only information, and a token for one cluster may not be able to read them.
             let mut rows = to_rows("", &settings);
@@ -46,7 +46,7 @@ pub(super) async fn run(fleet: &FleetSession, command: ClusterSettingsCommand) -
                 return Ok(());
             }
 
-            let settings: Value = client.patch(&target.path("settings"), &patch).await?;
+            let settings = client.update_settings(&target.org, &target.cluster, &patch).await?;
             let mut sentences = vec![format!("Updated the settings of cluster {target}.")];
             // The change has succeeded, so a failure to look up this hint is ignored.
             sentences.extend(

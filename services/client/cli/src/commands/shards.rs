@@ -5,9 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use base_ids::Slug;
 use client_rest::ManagerClient;
-use fleet_model::shard::{
-    MoveOrganization, MovingCluster, OrganizationShard, ShardInfo, ShardMovePhase, ShardName,
-};
+use fleet_model::shard::{MovingCluster, OrganizationShard, ShardInfo, ShardMovePhase, ShardName};
 
 use crate::args::{OutputFormat, WaitArgs};
 use crate::output::{TableColumns, print, print_line, print_list, print_stderr, sanitize};
@@ -50,12 +48,11 @@ const MOVING_COLUMNS: TableColumns<MovingCluster> = TableColumns {
 };
 
 pub(super) async fn list(client: &ManagerClient, output: OutputFormat) -> Result<()> {
-    let shards: Vec<ShardInfo> = client.all_pages("/api/v1/fleet/shards").await?;
-    print_list(output, &shards, &SHARD_COLUMNS)
+    print_list(output, &client.shards().await?, &SHARD_COLUMNS)
 }
 
 pub(super) async fn show(client: &ManagerClient, organization: &Slug, output: OutputFormat) -> Result<()> {
-    let status = fetch_status(client, organization).await?;
+    let status = client.organization_shard(organization).await?;
     if output.is_table() {
         print_line(&summary(organization, &status))?;
         if status.clusters.is_empty() {
@@ -71,8 +68,7 @@ pub(super) async fn move_organization(
     shard: ShardName,
     wait: &WaitArgs,
 ) -> Result<()> {
-    let path = format!("/api/v1/organizations/{organization}/move");
-    let mut status: OrganizationShard = client.post(&path, Some(&MoveOrganization { shard })).await?;
+    let mut status = client.move_organization(organization, shard).await?;
 
     let started = Instant::now();
     let mut last_progress = String::new();
@@ -91,13 +87,9 @@ pub(super) async fn move_organization(
         }
 
         tokio::time::sleep(POLL_INTERVAL).await;
-        status = fetch_status(client, organization).await?;
+        status = client.organization_shard(organization).await?;
     }
     Ok(print_line(&summary(organization, &status))?)
-}
-
-async fn fetch_status(client: &ManagerClient, organization: &Slug) -> Result<OrganizationShard> {
-    Ok(client.get(&format!("/api/v1/organizations/{organization}/shard")).await?)
 }
 
 fn summary(organization: &Slug, status: &OrganizationShard) -> String {

@@ -1,17 +1,16 @@
 //! `roadstead org sso`, `roadstead org security` and `roadstead service-account`.
 
 use anyhow::Result;
-use fleet_model::CreatedToken;
-use fleet_model::sso::ServiceAccount;
+use fleet_model::sso::{CreateServiceAccountToken, ServiceAccount, ServiceAccountTrustRule};
 use serde_json::{Value, json};
 
 use super::settings::{SETTING_COLUMNS, to_change, to_rows};
-use super::{FleetSession, connect, nothing_to_change, read_ca, read_connection_file};
+use super::{FleetSession, connect, nothing_to_change, read_ca, read_connection_file, whole_seconds};
+use crate::args::ConnectionArgs;
 use crate::args::sso::{
     IdentityProviderArgs, IdentityProviderCommand, SecurityPolicyArgs, SecurityPolicyCommand,
-    ServiceAccountCommand, ServiceAccountTarget, TrustRuleArgs,
+    ServiceAccountCommand, TrustRuleArgs,
 };
-use crate::args::{ConnectionArgs, OrgArgs};
 use crate::output::{
     TableColumns, print, print_line, print_list, print_one, print_result, print_stderr, sanitize,
 };
@@ -30,12 +29,11 @@ pub(super) async fn identity_provider(fleet: &FleetSession, command: IdentityPro
     let (IdentityProviderCommand::Get { org_args, .. }
     | IdentityProviderCommand::Update(IdentityProviderArgs { org_args, .. })) = &command;
     let org = fleet.org(org_args).await?;
-    let path = format!("/api/v1/organizations/{org}/identity-provider");
     let redirect = format!("The redirect URI is {}/api/v1/sso/{org}/callback", fleet.client.server());
 
     match command {
         IdentityProviderCommand::Get { output_args, .. } => {
-            let provider: Value = fleet.client.get(&path).await?;
+            let provider = fleet.client.identity_provider(&org).await?;
             print_stderr(&redirect);
             print(output_args.output, &provider, &to_rows("", &provider), &SETTING_COLUMNS)
         }
@@ -50,7 +48,7 @@ pub(super) async fn identity_provider(fleet: &FleetSession, command: IdentityPro
                 changes.settings.push(json!({"ca_pem": read_ca(file)?}));
             }
 
-            let provider: Value = fleet.client.patch(&path, &to_change(changes)?).await?;
+            let provider = fleet.client.update_identity_provider(&org, &to_change(changes)?).await?;
             let sentence = match provider["issuer"].as_str() {
                 Some(issuer) => format!("Members of {org} can sign in with {issuer}.\n{redirect}"),
                 None => format!("Single sign-on is off for {org}."),
@@ -64,11 +62,10 @@ pub(super) async fn security_policy(fleet: &FleetSession, command: SecurityPolic
     let (SecurityPolicyCommand::Get { org_args, .. }
     | SecurityPolicyCommand::Update(SecurityPolicyArgs { org_args, .. })) = &command;
     let org = fleet.org(org_args).await?;
-    let path = format!("/api/v1/organizations/{org}/security-policy");
 
     match command {
         SecurityPolicyCommand::Get { output_args, .. } => {
-            let policy: Value = fleet.client.get(&path).await?;
+            let policy = fleet.client.security_policy(&org).await?;
             print(output_args.output, &policy, &to_rows("", &policy), &SETTING_COLUMNS)
         }
         SecurityPolicyCommand::Update(args) => {
@@ -83,7 +80,7 @@ pub(super) async fn security_policy(fleet: &FleetSession, command: SecurityPolic
                 return Err(nothing_to_change());
             }
 
-            let policy: Value = fleet.client.patch(&path, &patch).await?;
+            let policy = fleet.client.update_security_policy(&org, &patch).await?;
             print_result(args.output_args.output, &policy, &format!("Updated the security policy of {org}."))
         }
     }
@@ -93,61 +90,57 @@ pub async fn service_account(connection: &ConnectionArgs, command: ServiceAccoun
     let fleet = connect(connection)?;
     match command {
         ServiceAccountCommand::Create { target, role, rule, output_args } => {
-            let body = json!({"name": target.name, "role": role, "trust": to_rules(rule)?});
-            let created: ServiceAccount =
-                fleet.client.post(&collection(&fleet, &target.org_args).await?, Some(&body)).await?;
+            let role = serde_json::from_value(json!(role))?;
+            let request = ServiceAccount { name: target.name, role, trust: to_rules(rule)? };
+            let org = fleet.org(&target.org_args).await?;
+            let created = fleet.client.create_service_account(&org, &request).await?;
             print_result(output_args.output, &created, &format!("Created service account {}.", created.name))
         }
         ServiceAccountCommand::List { org_args, output_args } => {
-            let accounts: Vec<ServiceAccount> =
-                fleet.client.all_pages(&collection(&fleet, &org_args).await?).await?;
+            let accounts = fleet.client.service_accounts(&fleet.org(&org_args).await?).await?;
             print_list(output_args.output, &accounts, &ACCOUNT_COLUMNS)
         }
         ServiceAccountCommand::Get { target, output_args } => {
-            let account: ServiceAccount = fleet.client.get(&path_of(&fleet, &target).await?).await?;
+            let org = fleet.org(&target.org_args).await?;
+            let account = fleet.client.service_account(&org, &target.name).await?;
             print_one(output_args.output, &account, &ACCOUNT_COLUMNS)
         }
         ServiceAccountCommand::Update { target, role, clear_trust, rule, output_args } => {
-            let path = path_of(&fleet, &target).await?;
+            let org = fleet.org(&target.org_args).await?;
             let added = to_rules(rule)?;
             let mut patch = role.map_or_else(|| json!({}), |role| json!({"role": role}));
             if clear_trust {
-                patch["trust"] = added.into();
+                patch["trust"] = json!(added);
             } else if !added.is_empty() {
-                let current: ServiceAccount = fleet.client.get(&path).await?;
-                patch["trust"] = current.trust.iter().map(|rule| json!(rule)).chain(added).collect();
+                let mut trust = fleet.client.service_account(&org, &target.name).await?.trust;
+                trust.extend(added);
+                patch["trust"] = json!(trust);
             }
 
-            let updated: ServiceAccount = fleet.client.patch(&path, &patch).await?;
+            let updated = fleet.client.update_service_account(&org, &target.name, &patch).await?;
             print_result(output_args.output, &updated, &format!("Updated service account {}.", updated.name))
         }
         ServiceAccountCommand::CreateToken { target, expires_in, output_args } => {
-            let path = format!("{}/tokens", path_of(&fleet, &target).await?);
+            let org = fleet.org(&target.org_args).await?;
             let description = format!("Service account {}", target.name);
-            let body = json!({"description": description, "expires_in_seconds": expires_in.map(|time| time.as_secs())});
-            let created: CreatedToken = fleet.client.post(&path, Some(&body)).await?;
+            let request =
+                CreateServiceAccountToken { description, expires_in_seconds: expires_in.map(whole_seconds) };
+            let created = fleet.client.create_service_account_token(&org, &target.name, &request).await?;
             // Print only the secret, so that the output can be redirected to a token file.
             print_result(output_args.output, &created, &created.secret)
         }
         ServiceAccountCommand::Delete { target } => {
-            fleet.client.delete(&path_of(&fleet, &target).await?).await?;
+            fleet.client.delete_service_account(&fleet.org(&target.org_args).await?, &target.name).await?;
             Ok(print_line(&format!("Deleted service account {}.", target.name))?)
         }
     }
 }
 
-async fn collection(fleet: &FleetSession, org_args: &OrgArgs) -> Result<String> {
-    Ok(format!("/api/v1/organizations/{}/service-accounts", fleet.org(org_args).await?))
-}
-
-async fn path_of(fleet: &FleetSession, target: &ServiceAccountTarget) -> Result<String> {
-    Ok(format!("{}/{}", collection(fleet, &target.org_args).await?, target.name))
-}
-
 /// Returns the rule that the options give, if any.
-fn to_rules(args: TrustRuleArgs) -> Result<Vec<Value>> {
+fn to_rules(args: TrustRuleArgs) -> Result<Vec<ServiceAccountTrustRule>> {
     let Some(issuer) = args.issuer else { return Ok(Vec::new()) };
     let ca_pem = args.issuer_ca_file.as_deref().map(read_ca).transpose()?;
-    let claims: Value = args.claims.into_iter().collect();
-    Ok(vec![json!({"issuer": issuer, "audience": args.audience, "claims": claims, "ca_pem": ca_pem})])
+    let audience = args.audience.unwrap_or_default();
+    let claims = args.claims.into_iter().collect();
+    Ok(vec![ServiceAccountTrustRule { issuer, ca_pem, audience, claims }])
 }

@@ -32,16 +32,16 @@ pub(super) async fn run(fleet: &FleetSession, command: WebhookCommand) -> Result
         WebhookCommand::Create { args, .. } | WebhookCommand::Update { args, .. } => &args.org_args,
     };
     let client = &fleet.client;
-    let path = format!("/api/v1/organizations/{}/webhooks", fleet.org(org_args).await?);
+    let org = fleet.org(org_args).await?;
 
     match command {
         WebhookCommand::List { output_args, .. } => {
-            print_list(output_args.output, &client.all_pages::<Webhook>(&path).await?, &COLUMNS)
+            print_list(output_args.output, &client.webhooks(&org).await?, &COLUMNS)
         }
         WebhookCommand::Create { url, args } => {
             let mut body = to_body(Some(url), &args)?;
             body["name"] = json!(args.name);
-            let created: Webhook = client.post(&path, Some(&body)).await?;
+            let created = client.create_webhook(&org, &body).await?;
             // Print only the secret, so that the output can be redirected to a file.
             let sentence = format!("Created webhook {}.", created.name);
             let text = created.secret.as_ref().map_or(sentence.as_str(), |secret| secret.expose());
@@ -49,11 +49,11 @@ pub(super) async fn run(fleet: &FleetSession, command: WebhookCommand) -> Result
         }
         WebhookCommand::Update { url, args } => {
             let patch = to_body(url, &args)?;
-            let updated: Webhook = client.patch(&format!("{path}/{}", args.name), &patch).await?;
+            let updated = client.update_webhook(&org, &args.name, &patch).await?;
             print_result(args.output_args.output, &updated, &format!("Updated webhook {}.", updated.name))
         }
         WebhookCommand::Delete { name, .. } => {
-            client.delete(&format!("{path}/{name}")).await?;
+            client.delete_webhook(&org, &name).await?;
             Ok(print_line(&format!("Deleted webhook {name}."))?)
         }
     }
