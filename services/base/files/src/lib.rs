@@ -1,4 +1,4 @@
-//! Atomic writes of small private files, exclusive directory locks, and a probe for stalled disks.
+//! Atomic writes of small private files, exclusive directory locks, the mount table, and a probe for stalled disks.
 //!
 //! The CLI also uses the private files, on systems that have no file modes. There, a file inherits the access list of
 //! its directory. The locks and the probe are for servers, and need Unix.
@@ -8,6 +8,8 @@
 #[cfg(unix)]
 mod disk_probe;
 mod identity;
+#[cfg(unix)]
+pub mod mountinfo;
 
 #[cfg(unix)]
 use std::fs::Permissions;

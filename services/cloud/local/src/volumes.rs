@@ -386,13 +386,12 @@ fn copy(source: &Path, device: Option<&File>, target: &Path) -> Result<()> {
 /// machine, which are reached through their processes.
 fn open_mount(device_number: u64) -> Option<File> {
     let open_in = |process: PathBuf| {
-        let table = fs::read_to_string(process.join("mountinfo")).ok()?;
+        let mounts = base_files::mountinfo::read(&process).ok()?;
         // Loop devices have the major number 7.
-        let lines =
-            table.lines().filter(|line| line.split(' ').nth(2).is_some_and(|field| field.starts_with("7:")));
-        let points = lines.filter_map(|line| line.split(' ').nth(4));
-        let paths = points
-            .map(|point| PathBuf::from(format!("{}/root{}", process.display(), point.replace("\\040", " "))));
+        let paths = mounts
+            .iter()
+            .filter(|mount| mount.device.starts_with("7:"))
+            .filter_map(|mount| Some(process.join("root").join(mount.mount_point.strip_prefix("/").ok()?)));
         let mut directories = paths.filter(|path| path.is_dir()).filter_map(|path| File::open(path).ok());
         // Check the open directory. Freezing the host's own file system would stop the host.
         directories

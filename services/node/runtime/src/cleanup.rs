@@ -9,6 +9,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use base_files::mountinfo::{self, MountEntry};
 use futures::future::BoxFuture;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -121,11 +122,11 @@ async fn signal_daemons(socket: &Path, signal: Signal, timeout: Duration) -> io:
 
 /// Unmounts everything below `dir`, deepest first.
 pub(crate) fn unmount_below(dir: &Path) -> io::Result<()> {
-    let table = std::fs::read_to_string("/proc/self/mountinfo")?;
-    for point in mounts_below(&table, dir) {
-        if let Err(cause) = nix::mount::umount2(point.as_str(), nix::mount::MntFlags::MNT_DETACH) {
+    let table = mountinfo::read("/proc/self")?;
+    for point in mounts_below(table, dir) {
+        if let Err(cause) = nix::mount::umount2(&point, nix::mount::MntFlags::MNT_DETACH) {
             tracing::warn!(
-                mount = point,
+                mount = %point.display(),
                 error = %base_error::chain(&cause),
                 "failed to unmount leftover mount"
             );
@@ -135,21 +136,9 @@ pub(crate) fn unmount_below(dir: &Path) -> io::Result<()> {
 }
 
 /// Returns the mount points below `dir` in a mountinfo table, most recent first.
-fn mounts_below(table: &str, dir: &Path) -> Vec<String> {
-    let points = table.lines().filter_map(|line| line.split(' ').nth(4)).map(unescape);
-    let mut below: Vec<String> =
-        points.filter(|point| Path::new(point) != dir && Path::new(point).starts_with(dir)).collect();
-    below.reverse();
-    below
-}
-
-/// Decodes the octal escapes that mountinfo uses for whitespace and backslashes.
-fn unescape(field: &str) -> String {
-    let mut decoded = field.to_owned();
-    for (escaped, character) in [("\\040", " "), ("\\011", "\t"), ("\\012", "\n"), ("\\134", "\\")] {
-        decoded = decoded.replace(escaped, character);
-    }
-    decoded
+fn mounts_below(table: Vec<MountEntry>, dir: &Path) -> Vec<PathBuf> {
+    let points = table.into_iter().rev().map(|mount| mount.mount_point);
+    points.filter(|point| point != dir && point.starts_with(dir)).collect()
 }
 
 /// Finds containerd processes whose configuration file names `socket`. Zombies are skipped because they have
@@ -313,6 +302,7 @@ mod tests {
                      31 30 0:3 / /run/n1/a\\040b rw - tmpfs tmpfs rw\n\
                      32 31 0:4 / /run/n1/a\\040b/c rw - tmpfs tmpfs rw\n\
                      33 22 0:5 / /run/n10/x rw - tmpfs tmpfs rw\n";
-        assert_eq!(mounts_below(table, Path::new("/run/n1")), ["/run/n1/a b/c", "/run/n1/a b"]);
+        let actual = mounts_below(mountinfo::parse(table.as_bytes()), Path::new("/run/n1"));
+        assert_eq!(actual, ["/run/n1/a b/c", "/run/n1/a b"].map(PathBuf::from));
     }
 }

@@ -1,7 +1,7 @@
 //! Wrappers around the mount system calls.
 
+use std::io;
 use std::path::{Path, PathBuf};
-use std::{fs, io};
 
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sys::statvfs::{FsFlags, statvfs};
@@ -25,10 +25,9 @@ pub fn is_mounted(path: &Path) -> io::Result<bool> {
 
 /// Returns the mount points at or below `dir`, parents first.
 pub fn mounted_below(dir: &Path) -> io::Result<Vec<PathBuf>> {
-    let table = fs::read("/proc/self/mountinfo")?;
-    let table = String::from_utf8_lossy(&table);
+    let table = base_files::mountinfo::read("/proc/self")?;
     let mut mount_points: Vec<PathBuf> =
-        parse_mount_points(&table).filter(|point| point.starts_with(dir)).collect();
+        table.into_iter().map(|mount| mount.mount_point).filter(|point| point.starts_with(dir)).collect();
     mount_points.sort();
     Ok(mount_points)
 }
@@ -91,12 +90,4 @@ pub fn unmount(path: &Path) -> io::Result<()> {
 
 fn change_mount_flags(path: &Path, flags: MsFlags) -> io::Result<()> {
     Ok(mount(None::<&str>, path, None::<&str>, flags, None::<&str>)?)
-}
-
-fn parse_mount_points(table: &str) -> impl Iterator<Item = PathBuf> {
-    table.lines().filter_map(|line| line.split(' ').nth(4)).map(|field| {
-        // mountinfo escapes whitespace and backslashes in octal.
-        let pairs = [("\\040", " "), ("\\011", "\t"), ("\\012", "\n"), ("\\134", "\\")];
-        PathBuf::from(pairs.iter().fold(field.to_owned(), |text, (from, to)| text.replace(from, to)))
-    })
 }

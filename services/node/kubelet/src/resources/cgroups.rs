@@ -11,6 +11,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use api_helpers::QosClass;
+use base_files::mountinfo::{self, MountEntry};
 use k8s_openapi::api::core::v1::Pod;
 
 use crate::pod::PodExt;
@@ -38,9 +39,9 @@ enum CgroupLayout {
 impl CgroupManager {
     /// Detects the machine's cgroup layout. `root` is the node's cgroup path, such as `/roadstead/n1`.
     pub fn detect(root: &str) -> io::Result<CgroupManager> {
-        let table = fs::read_to_string("/proc/self/mountinfo")?;
+        let table = mountinfo::read("/proc/self")?;
         let root = root.trim_matches('/').to_owned();
-        Ok(CgroupManager { root, layout: parse_layout(&table), reserves_memory: false })
+        Ok(CgroupManager { root, layout: detect_layout(table), reserves_memory: false })
     }
 
     pub(crate) fn with_memory_reservation(self, reserves_memory: bool) -> CgroupManager {
@@ -313,19 +314,13 @@ impl CgroupManager {
     }
 }
 
-fn parse_layout(mountinfo: &str) -> CgroupLayout {
+fn detect_layout(table: Vec<MountEntry>) -> CgroupLayout {
     let mut hierarchies = Vec::new();
     let mut unified = None;
-    for line in mountinfo.lines() {
-        let Some((mount_fields, fs_fields)) = line.split_once(" - ") else { continue };
-        let mount = mount_fields.split(' ').nth(4).unwrap_or_default();
-        let mut fs_fields = fs_fields.split(' ');
-        match fs_fields.next() {
-            Some("cgroup") => {
-                let options = fs_fields.nth(1).unwrap_or_default();
-                hierarchies.push((PathBuf::from(mount), options.to_owned()));
-            }
-            Some("cgroup2") => unified = Some(PathBuf::from(mount)),
+    for mount in table {
+        match mount.fs_type.as_str() {
+            "cgroup" => hierarchies.push((mount.mount_point, mount.super_options)),
+            "cgroup2" => unified = Some(mount.mount_point),
             _ => {}
         }
     }
@@ -471,7 +466,7 @@ mod tests {
         for (table, expected) in
             [(v1, CgroupLayout::V1 { hierarchies, unified }), (v2, CgroupLayout::V2("/sys/fs/cgroup".into()))]
         {
-            assert_eq!(parse_layout(table), expected);
+            assert_eq!(detect_layout(mountinfo::parse(table.as_bytes())), expected);
         }
     }
 }
