@@ -4,6 +4,7 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::str::FromStr;
 
+use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -48,39 +49,35 @@ impl IpFamily {
     }
 }
 
-/// An address range in CIDR form; host bits are zero.
+/// An [`IpNet`] whose host bits are zero, as routes and nftables require.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-pub struct Subnet {
-    base: IpAddr,
-    prefix: u8,
-}
+pub struct Subnet(IpNet);
 
 impl Subnet {
     /// Returns the range of length `prefix` that contains `address`, or `None` if the prefix is longer than
     /// the address.
     pub fn new(address: IpAddr, prefix: u8) -> Option<Subnet> {
-        let bits = if address.is_ipv4() { 32 } else { 128 };
-        (prefix <= bits).then(|| Subnet { base: masked(address, prefix), prefix })
+        IpNet::new(address, prefix).ok().map(|network| Subnet(network.trunc()))
     }
     pub fn base(&self) -> IpAddr {
-        self.base
+        self.0.addr()
     }
     pub fn prefix(&self) -> u8 {
-        self.prefix
+        self.0.prefix_len()
     }
     pub fn is_ipv4(&self) -> bool {
-        self.base.is_ipv4()
+        self.0.addr().is_ipv4()
     }
     pub fn contains(&self, address: IpAddr) -> bool {
-        address.is_ipv4() == self.base.is_ipv4() && masked(address, self.prefix) == self.base
+        self.0.contains(&address)
     }
     pub fn family(&self) -> IpFamily {
-        IpFamily::from_address(self.base)
+        IpFamily::from_address(self.0.addr())
     }
     /// Returns true if this range contains all of `other`.
     pub fn covers(&self, other: &Subnet) -> bool {
-        self.prefix <= other.prefix && self.contains(other.base)
+        self.0.contains(&other.0)
     }
     /// Returns the sorted ranges that are not contained in another range. nft rejects overlapping ranges in a
     /// set.
@@ -91,11 +88,11 @@ impl Subnet {
         ranges
     }
     pub fn overlaps(&self, other: &Subnet) -> bool {
-        self.contains(other.base) || other.contains(self.base)
+        self.covers(other) || other.covers(self)
     }
     /// Returns the address at `offset` from the start of the range, or `None` if it is outside the range.
     pub fn address_at(&self, offset: u32) -> Option<IpAddr> {
-        let address = match self.base {
+        let address = match self.0.addr() {
             IpAddr::V4(base) => IpAddr::V4(Ipv4Addr::from(u32::from(base).checked_add(offset)?)),
             IpAddr::V6(base) => IpAddr::V6(Ipv6Addr::from(u128::from(base).checked_add(offset.into())?)),
         };
@@ -103,50 +100,20 @@ impl Subnet {
     }
     /// Splits this range into all subranges of length `prefix`, in order.
     pub fn subnets(&self, prefix: u8) -> impl Iterator<Item = Subnet> + use<> {
-        let base = self.base;
-        let parent_prefix = self.prefix;
-        let (bits, count) = match base {
-            IpAddr::V4(_) => (32u8, 1u64 << prefix.clamp(parent_prefix, 32).saturating_sub(parent_prefix)),
-            IpAddr::V6(_) => {
-                (128u8, 1u64 << prefix.clamp(parent_prefix, 128).saturating_sub(parent_prefix).min(32))
-            }
-        };
-        let step =
-            u128::from(1u8) << (u32::from(bits) - u32::from(prefix.clamp(parent_prefix, bits))).min(127);
-        (0..count).filter_map(move |index| {
-            let offset = step.checked_mul(index.into())?;
-            let address = match base {
-                IpAddr::V4(base) => {
-                    IpAddr::V4(Ipv4Addr::from(u32::from(base).checked_add(u32::try_from(offset).ok()?)?))
-                }
-                IpAddr::V6(base) => IpAddr::V6(Ipv6Addr::from(u128::from(base).checked_add(offset)?)),
-            };
-            Subnet::new(address, prefix.clamp(parent_prefix, bits))
-        })
-    }
-}
-
-fn masked(address: IpAddr, prefix: u8) -> IpAddr {
-    match address {
-        IpAddr::V4(v4) => {
-            let mask = u32::MAX.checked_shl(32 - u32::from(prefix.min(32))).unwrap_or(0);
-            IpAddr::V4(Ipv4Addr::from(u32::from(v4) & mask))
-        }
-        IpAddr::V6(v6) => {
-            let mask = u128::MAX.checked_shl(128 - u32::from(prefix.min(128))).unwrap_or(0);
-            IpAddr::V6(Ipv6Addr::from(u128::from(v6) & mask))
-        }
+        let prefix = prefix.clamp(self.prefix(), self.0.max_prefix_len());
+        self.0.subnets(prefix).into_iter().flatten().map(Subnet)
     }
 }
 
 impl From<IpAddr> for Subnet {
     fn from(base: IpAddr) -> Subnet {
-        Subnet { base, prefix: if base.is_ipv4() { 32 } else { 128 } }
+        Subnet(base.into())
     }
 }
 impl FromStr for Subnet {
     type Err = ParseSubnetError;
     fn from_str(input: &str) -> Result<Subnet, ParseSubnetError> {
+        // The parser of `IpNet` accepts octets with leading zeros, which other programs read as octal.
         let parsed = input.split_once('/').and_then(|(address, prefix)| {
             let prefix = (!prefix.starts_with('+')).then(|| prefix.parse().ok()).flatten()?;
             Subnet::new(address.parse().ok()?, prefix)
@@ -167,7 +134,7 @@ impl From<Subnet> for String {
 }
 impl fmt::Display for Subnet {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.base, self.prefix)
+        write!(f, "{}", self.0)
     }
 }
 
@@ -182,6 +149,7 @@ mod tests {
             ("0.0.0.0/0", Some("0.0.0.0/0")),
             ("fd00::7/64", Some("fd00::/64")),
             ("10.0.0.1", None),
+            ("010.0.0.0/8", None),
             ("10.0.0.0/33", None),
             ("10.0.0.0/+8", None),
             ("::/129", None),

@@ -4,16 +4,10 @@
 //! node opens for it. Both check the canonical form of the address that will be dialed, so its notation
 //! (mapped, decimal, octal or a name) makes no difference.
 
-use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::str::FromStr;
 
-/// An IP network such as `10.0.0.0/8` or `2001:db8::/32`. A single address is a network of size one.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct IpNetwork {
-    address: IpAddr,
-    bits: u8,
-}
+use ipnet::IpNet;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
@@ -21,66 +15,27 @@ pub struct IpNetwork {
 )]
 pub struct NetworkError(pub String);
 
-impl IpNetwork {
-    pub fn contains(&self, ip: IpAddr) -> bool {
-        match (self.address, ip.to_canonical()) {
-            (IpAddr::V4(net), IpAddr::V4(ip)) => {
-                let shift = 32u32.saturating_sub(u32::from(self.bits));
-                u32::from(net).checked_shr(shift).unwrap_or(0)
-                    == u32::from(ip).checked_shr(shift).unwrap_or(0)
-            }
-            (IpAddr::V6(net), IpAddr::V6(ip)) => {
-                let shift = 128u32.saturating_sub(u32::from(self.bits));
-                u128::from(net).checked_shr(shift).unwrap_or(0)
-                    == u128::from(ip).checked_shr(shift).unwrap_or(0)
-            }
-            _ => false,
-        }
-    }
-}
-
-impl From<IpAddr> for IpNetwork {
-    fn from(ip: IpAddr) -> IpNetwork {
-        let address = ip.to_canonical();
-        IpNetwork { address, bits: if address.is_ipv4() { 32 } else { 128 } }
-    }
-}
-
-impl FromStr for IpNetwork {
-    type Err = NetworkError;
-
-    fn from_str(text: &str) -> Result<IpNetwork, NetworkError> {
-        let invalid = || NetworkError(text.to_owned());
-        let (address, bits) = match text.split_once('/') {
-            Some((address, bits)) => (address, Some(bits.parse::<u8>().map_err(|_| invalid())?)),
-            None => (text, None),
-        };
-        let address: IpAddr = address.parse().map_err(|_| invalid())?;
-        let max_bits = if address.is_ipv4() { 32 } else { 128 };
-        let bits = bits.unwrap_or(max_bits);
-        if bits > max_bits {
-            return Err(invalid());
-        }
-        Ok(IpNetwork { address, bits })
-    }
-}
-
-impl fmt::Display for IpNetwork {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.address, self.bits)
-    }
+/// Parses a network such as `10.0.0.0/8`, or a single address. Unlike the parser of [`IpNet`], it rejects octets with
+/// leading zeros, which other programs read as octal.
+pub(crate) fn parse_network(text: &str) -> Result<IpNet, NetworkError> {
+    let parse = || match text.split_once('/') {
+        Some((address, bits)) => IpNet::new(address.parse().ok()?, bits.parse().ok()?).ok(),
+        None => text.parse::<IpAddr>().ok().map(IpNet::from),
+    };
+    parse().ok_or_else(|| NetworkError(text.to_owned()))
 }
 
 /// A non-public target that the operator allows: a network, or one port of an address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AllowedTarget {
-    pub network: IpNetwork,
+    pub network: IpNet,
     pub port: Option<u16>,
 }
 
 impl AllowedTarget {
     pub fn covers(&self, address: SocketAddr) -> bool {
-        self.network.contains(address.ip()) && self.port.is_none_or(|port| port == address.port())
+        self.network.contains(&address.ip().to_canonical())
+            && self.port.is_none_or(|port| port == address.port())
     }
 }
 
@@ -90,9 +45,12 @@ impl FromStr for AllowedTarget {
     /// Parses a network, or an address with a port.
     fn from_str(text: &str) -> Result<AllowedTarget, NetworkError> {
         if let Ok(address) = text.parse::<SocketAddr>() {
-            return Ok(AllowedTarget { network: address.ip().into(), port: Some(address.port()) });
+            return Ok(AllowedTarget {
+                network: address.ip().to_canonical().into(),
+                port: Some(address.port()),
+            });
         }
-        Ok(AllowedTarget { network: text.parse()?, port: None })
+        Ok(AllowedTarget { network: parse_network(text)?, port: None })
     }
 }
 
@@ -256,7 +214,7 @@ mod tests {
             ("2001:db8::/32", "2001:db8:1::1", true),
         ] {
             assert_eq!(
-                network.parse::<IpNetwork>().unwrap().contains(ip.parse().unwrap()),
+                network.parse::<AllowedTarget>().unwrap().covers(SocketAddr::new(ip.parse().unwrap(), 443)),
                 expected,
                 "{network} {ip}"
             );
@@ -275,7 +233,7 @@ mod tests {
             );
         }
 
-        for invalid in ["", "10.0.0.0/33", "x", "10.0.0/8", "::/129", "10.0.0.0/8:443"] {
+        for invalid in ["", "10.0.0.0/33", "x", "010.0.0.0/8", "10.0.0/8", "::/129", "10.0.0.0/8:443"] {
             assert!(invalid.parse::<AllowedTarget>().is_err(), "{invalid:?}");
         }
     }

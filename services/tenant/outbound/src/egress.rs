@@ -12,7 +12,7 @@ use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpStream;
 
-use crate::addresses::{AllowedTarget, IpNetwork, NetworkError, is_public};
+use crate::addresses::{AllowedTarget, NetworkError, is_public, parse_network};
 use crate::destination::OutboundError;
 
 /// The operator's rules for the addresses that tenants may reach.
@@ -78,7 +78,7 @@ const MAX_DIAL_ATTEMPTS: usize = 4;
 /// one dialer.
 pub struct EgressDialer {
     allow: Vec<AllowedTarget>,
-    denied_networks: Vec<IpNetwork>,
+    denied_networks: Vec<ipnet::IpNet>,
     /// The addresses of the fleet's other machines, as far as this process has learned them.
     peer_addresses: RwLock<HashSet<IpAddr>>,
     fleet_listeners: Vec<SocketAddr>,
@@ -97,7 +97,7 @@ impl EgressDialer {
         resolver: Arc<dyn HostResolver>,
     ) -> Result<Arc<EgressDialer>, NetworkError> {
         let allow = config.allow.iter().map(|text| text.parse()).collect::<Result<_, _>>()?;
-        let refuse = config.refuse.iter().map(|text| text.parse()).collect::<Result<_, _>>()?;
+        let refuse = config.refuse.iter().map(|text| parse_network(text)).collect::<Result<_, _>>()?;
         Ok(Arc::new(EgressDialer {
             allow,
             denied_networks: refuse,
@@ -120,7 +120,7 @@ impl EgressDialer {
     /// Returns true if an address belongs to the operator, because it is configured, is a peer's, or is local
     /// to this machine.
     pub fn is_operator_address(&self, ip: IpAddr) -> bool {
-        self.denied_networks.iter().any(|network| network.contains(ip))
+        self.denied_networks.iter().any(|network| network.contains(&ip.to_canonical()))
             || self.peer_addresses.read().contains(&ip.to_canonical())
             || is_this_machine(ip)
     }
@@ -157,7 +157,7 @@ impl EgressDialer {
             return true;
         }
         crate::addresses::is_inside_cluster(address.ip())
-            && !self.denied_networks.iter().any(|network| network.contains(address.ip()))
+            && !self.denied_networks.iter().any(|network| network.contains(&address.ip().to_canonical()))
     }
 
     /// Returns the permit for one connection, or `Busy` if `client` holds its share.

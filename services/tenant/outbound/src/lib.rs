@@ -32,7 +32,7 @@ mod pool;
 pub mod testing;
 mod tls;
 
-pub use addresses::{AllowedTarget, IpNetwork, NetworkError, is_inside_cluster, is_public};
+pub use addresses::{AllowedTarget, NetworkError, is_inside_cluster, is_public};
 pub use cluster::{ClusterOutbound, Outbound, OutboundConnection};
 pub use destination::{
     CallLimits, Destination, DestinationError, DestinationLocation, OutboundError, ServerTrust,
