@@ -22,6 +22,7 @@ jobs:
           persist-credentials: false
       # The checkout belongs to the runner's user, and the container runs as root.
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - uses: mamba-org/setup-micromamba@v2
       - run: cargo xtask dist
         env:
           # The two largest compilations together need more than the runner's 16 GB of memory.

@@ -54,17 +54,27 @@ fn official_clients_work_unmodified() -> Result<()> {
     // These clients ignore the kubeconfig's `tls-server-name`.
     scenarios.run("subprotocols", || run(interpreter(&python), "python/subprotocols.py"));
     scenarios.run("operators", || run(interpreter(tool("operators", "python")?), "python/operators.py"));
-    for version in ["6.7", "7.6"] {
-        scenarios.run(&format!("fabric8-{version}"), || {
-            let mut java = interpreter("java");
-            // The optimizing compiler only slows down a program this short.
-            java.args(["-XX:TieredStopAtLevel=1", "-cp"]).arg(tool("fabric8", version)?.join("*"));
-            run(java, "java/Journey.java")
-        });
-    }
     scenarios.run("curl", || curl_reaches_a_cluster_or_gets_an_explanation(&fleet));
     scenarios.run("rs256_tokens", || rs256_tokens_authenticate(&fleet));
     fleet.with_diagnostics(scenarios.finish())
+}
+
+#[test]
+#[ignore = "needs root and fabric8; run `cargo xtask test --long`"]
+fn the_java_client_works_unmodified() -> Result<()> {
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("clients/java/Journey.java");
+    let fleet = TestFleet::start(FleetOptions { nodes: 1, ..FleetOptions::default() })?;
+    let pod = start_pod(&fleet)?;
+
+    for version in ["6.7", "7.6"] {
+        let jars = tool("fabric8", version).ok().context("`cargo xtask test --long` installs fabric8")?;
+        let mut java = interpreter("java");
+        // The optimizing compiler only slows down a program this short.
+        java.args(["-XX:TieredStopAtLevel=1", "-cp"]).arg(jars.join("*"));
+        java.arg(&script).arg(pod).env("KUBECONFIG", fleet.demo_kubeconfig());
+        fleet.with_diagnostics(run_script(java).with_context(|| format!("fabric8 {version}")))?;
+    }
+    Ok(())
 }
 
 fn interpreter(program: impl AsRef<OsStr>) -> Command {

@@ -147,7 +147,7 @@ impl ShellUser {
 
     /// Adds this version of a program to `PATH`.
     fn use_program(&self, program: &str, version: &str) -> Result<()> {
-        let installed = tool("kubectl", &format!("{program}-{version}"))?;
+        let installed = tool(&format!("{program}-{version}"), program)?;
         std::os::unix::fs::symlink(installed, self.home.join("programs").join(program))?;
         Ok(())
     }
@@ -186,10 +186,10 @@ fn check_results(results: Vec<TranscriptResult>) -> Result<()> {
 
 /// Every subcommand of the newest kubectl must appear in a transcript.
 #[test]
-#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
+#[ignore = "needs the newest kubectl; run `cargo xtask test --system`"]
 fn transcripts_cover_every_kubectl_subcommand() -> Result<()> {
     let newest = KUBECTLS.last().context("no version of kubectl")?;
-    let kubectl = tool("kubectl", &format!("kubectl-{newest}"))?;
+    let kubectl = tool(&format!("kubectl-{newest}"), "kubectl")?;
     let scripts = [KUBECTL_WITHOUT_A_NODE.read()?, KUBECTL_WITH_A_NODE.read()?];
     let commands: Vec<String> =
         scripts.iter().flat_map(Transcript::commands).map(|command| format!("{command} ")).collect();

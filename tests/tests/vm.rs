@@ -43,7 +43,7 @@ async fn package_works_with_systemd_and_cgroup_v2_across_a_reboot() -> Result<()
     guest.args(["-ec", RUN_GUEST]).current_dir(&dir).env("SCRIPTS", SCRIPTS).env("PACKAGE", package);
     guest.env("IMAGE", Path::new(env!("CARGO_TARGET_TMPDIR")).join("debian-12-nfs"));
     // The kubectl on `PATH` may be Debian's, which is too old for the steps.
-    guest.env("KUBECTL", tool("kubectl", "kubectl-1.36")?).stdin(Stdio::null()).stdout(Stdio::piped());
+    guest.env("KUBECTL", tool("kubectl", "kubectl")?).stdin(Stdio::null()).stdout(Stdio::piped());
     let mut guest = dev_testkit::spawn_child(guest)?;
 
     // Print the console at once, so that a run that times out shows where it was.

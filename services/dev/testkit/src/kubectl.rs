@@ -29,7 +29,7 @@ impl Kubectl {
 
     /// Returns the pinned kubectl that `cargo xtask test` installs, or else the name of the one on `PATH`.
     pub fn program() -> PathBuf {
-        crate::tool("kubectl", "kubectl-1.36").unwrap_or_else(|_| "kubectl".into())
+        crate::tool("kubectl", "kubectl").unwrap_or_else(|_| "kubectl".into())
     }
 
     /// Runs `kubectl` with `args`, split at whitespace. A non-zero exit status is not an error.

@@ -7,7 +7,7 @@ use std::path::Path;
 use anyhow::{Context, Result, ensure};
 
 use crate::command::{build_programs, cargo, run};
-use crate::{kubectl, packages, target_dir};
+use crate::{kubectl, packages, target_dir, tools};
 
 /// The package, and its program.
 pub const PROVIDER: &str = "cluster-api-provider-roadstead";
@@ -31,10 +31,7 @@ pub fn test(upstream: &Path) -> Result<()> {
     packages::install_for_cluster_api()?;
     kubectl::install(&target)?;
     for (directory, package) in KUBELETS {
-        let prefix = target.join("tools").join(directory);
-        if !prefix.join("bin/kubelet").exists() {
-            packages::install_from_conda(&prefix, &[package])?;
-        }
+        tools::from_conda(&target, directory, package)?;
     }
     if std::env::var_os("ROADSTEAD_BINARY").is_none() {
         build_programs()?;

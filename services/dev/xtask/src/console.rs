@@ -1,6 +1,6 @@
 //! Builds the web console (`services/manager/console/web`) and runs its unit tests.
 //!
-//! The machine's Node.js is used if it is new enough. Otherwise Node.js is installed from a PyPI package into
+//! The machine's Node.js is used if it is new enough. Otherwise Node.js is installed into
 //! the target directory, because Debian 12's version is two major versions too old for the bundler. A stamp
 //! file records a digest of the sources, so an unchanged console is not rebuilt.
 //!
@@ -13,7 +13,7 @@ use std::process::Command;
 use anyhow::{Context, Result, bail};
 
 use crate::command::run;
-use crate::python;
+use crate::tools;
 
 /// Returns true if Vite 8 supports this Node.js version: 20.19 or later within 20, or 22.12 or later.
 fn is_supported_version((major, minor): (u32, u32)) -> bool {
@@ -24,7 +24,7 @@ fn is_supported_version((major, minor): (u32, u32)) -> bool {
     }
 }
 
-/// Pins the Node.js LTS release that is installed if the machine has no suitable version.
+/// A repackaged Node.js, for a machine with neither a suitable version nor micromamba.
 const NODE_PINS: &str = include_str!("../python/node.txt");
 
 /// The console's source directory, relative to the workspace.
@@ -58,9 +58,11 @@ impl Node {
             return Ok(system_node);
         }
         let installed = if system_node.version.is_empty() { "no Node" } else { system_node.version.as_str() };
-        eprintln!("xtask: found {installed}, but Node.js 20.19 is required; installing it from PyPI");
-        let dir = python::tool(target, "node", NODE_PINS)
-            .context("failed to install Node.js from PyPI; install Node.js 20.19 manually")?;
+        eprintln!(
+            "xtask: found {installed}, but Node.js 20.19 is required; using one in the target directory"
+        );
+        let dir = tools::from_conda_or_pypi(target, "node", "nodejs=24.16.0", NODE_PINS)
+            .context("install Node.js 20.19 manually")?;
         let version = version(Some(&dir))?;
         Ok(Node { bin_dir: Some(dir), version })
     }

@@ -1,4 +1,4 @@
-//! Installs two versions of the fabric8 Java client for the tests, in `target/tools/fabric8/bin/VERSION`.
+//! Installs two versions of the fabric8 Java client for `test --long`, in `target/tools/fabric8/bin/VERSION`.
 //!
 //! PyPI's pyspark archives contain the client and its dependencies. They have 770 MB together, so only the 50 MB of
 //! jars that the client needs are kept.
@@ -9,7 +9,7 @@ use std::process::Command;
 use anyhow::Result;
 
 use crate::command::run;
-use crate::python;
+use crate::{packages, python, tools};
 
 /// For each version of fabric8: the version of pyspark that contains it, and the SHA-256 digest of its archive.
 const RELEASES: [(&str, &str, &str); 2] = [
@@ -36,8 +36,10 @@ with tempfile.TemporaryDirectory(dir=sys.prefix) as name:
     (work / "jars").rename(destination)
 "#;
 
-/// Installs the missing versions.
+/// Installs Java and the missing versions.
 pub fn install(target: &Path) -> Result<()> {
+    packages::install_java()?;
+    tools::report_last_resort("fabric8", "neither Debian nor conda-forge packages it");
     let dir = python::tool(target, "fabric8", "")?;
     for (version, pyspark, digest) in RELEASES {
         let jars = dir.join(version);

@@ -38,13 +38,12 @@ pub fn prepare_for_tests(tier: TestTier) -> Result<Vec<UnmetNeed>> {
     }
 
     let mut problems: Vec<String> = unmet.into_iter().map(|unmet| unmet.cause).collect();
-    if tier >= TestTier::System {
-        if !Path::new("/dev/loop-control").exists() {
-            problems.push("this machine has no loop devices".to_owned());
-        }
-        if find_program("micromamba").is_none() {
-            problems.push("micromamba, which installs SeaweedFS and OpenTofu, is not on PATH".to_owned());
-        }
+    if tier >= TestTier::System && !Path::new("/dev/loop-control").exists() {
+        problems.push("this machine has no loop devices".to_owned());
+    }
+    let needs_conda = tier >= TestTier::System || find_program("terraform").is_none();
+    if needs_conda && find_program("micromamba").is_none() {
+        problems.push("micromamba, which installs Terraform and other programs, is not on PATH".to_owned());
     }
     ensure!(
         problems.is_empty(),

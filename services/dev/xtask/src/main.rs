@@ -34,6 +34,7 @@ mod stages;
 mod terraform;
 mod test_run;
 mod tiers;
+mod tools;
 mod up;
 
 use std::path::PathBuf;

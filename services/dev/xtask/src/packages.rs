@@ -4,9 +4,10 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::Command;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 
 use crate::command::{find_program, run};
+use crate::tools;
 
 /// A file whose existence shows that a package is installed, and the name of the package.
 type RequiredPackage = (&'static str, &'static str);
@@ -39,9 +40,6 @@ const DNSMASQ: RequiredPackage = ("/usr/sbin/dnsmasq", "dnsmasq-base");
 /// Delays packets in the fault matrix. Unlike netem, it needs no kernel module.
 const WIREFILTER: RequiredPackage = ("/usr/bin/wirefilter", "vde-wirefilter");
 
-/// Compiles and runs the test of the fabric8 client.
-const JAVA: RequiredPackage = ("/usr/bin/javac", "default-jdk-headless");
-
 /// The guide's additions for this server are for this version (`docs/operations/versioning.md`).
 const SEAWEEDFS: &str = "seaweedfs=4.18";
 
@@ -53,56 +51,21 @@ const SERVER_LIBRARIES: &[RequiredPackage] = &[
     ("/usr/share/doc/libevent-2.1-7", "libevent-2.1-7"),
 ];
 
-/// Puts the programs of Prometheus, HAProxy and PgBouncer in `target/tools/PACKAGE/bin`. Their packages are unpacked and
-/// not installed, because installing them would start the servers.
+/// Puts the programs of Prometheus, HAProxy and PgBouncer in `target/tools/PACKAGE/bin`.
 pub fn extract_servers(target: &Path) -> Result<()> {
     install(SERVER_LIBRARIES)?;
-    extract(target, "prometheus", "bin/prom*")?;
-    extract(target, "haproxy", "sbin/haproxy")?;
-    extract(target, "pgbouncer", "sbin/pgbouncer")
-}
-
-/// `programs` is a shell pattern below the package's `/usr`.
-fn extract(target: &Path, package: &str, programs: &str) -> Result<()> {
-    let dir = target.join("tools").join(package);
-    if dir.join("bin").join(package).exists() {
-        return Ok(());
-    }
-    std::fs::create_dir_all(dir.join("bin"))?;
-    let download = || run(Command::new("apt-get").args(["download", "-q", package]).current_dir(&dir));
-    if download().is_err() {
-        run(Command::new("apt-get").args(["update", "-q"]))?;
-        download()?;
-    }
-    let script =
-        format!("dpkg-deb --extract *.deb package && mv package/usr/{programs} bin && rm -r package *.deb");
-    run(Command::new("sh").args(["-c", &script]).current_dir(&dir))
+    tools::from_debian(target, "prometheus", "prometheus", "bin/prom*")?;
+    tools::from_debian(target, "haproxy", "haproxy", "sbin/haproxy")?;
+    tools::from_debian(target, "pgbouncer", "pgbouncer", "sbin/pgbouncer").map(drop)
 }
 
 /// Puts `weed` in `target/tools/seaweedfs/bin`. Unlike moto, this S3 server enforces permissions.
 pub fn install_seaweedfs(target: &Path) -> Result<()> {
-    let prefix = target.join("tools/seaweedfs");
-    if prefix.join("bin/weed").exists() {
-        return Ok(());
-    }
-    install_from_conda(&prefix, &[SEAWEEDFS])
+    tools::from_conda(target, "seaweedfs", SEAWEEDFS).map(drop)
 }
 
-/// Installs packages from conda-forge below `prefix`.
-pub fn install_from_conda(prefix: &Path, packages: &[&str]) -> Result<()> {
-    let names = packages.join(" and ");
-    let micromamba = find_program("micromamba")
-        .with_context(|| format!("cannot install {names} from conda-forge; put micromamba on PATH"))?;
-
-    // Remove any partial installation from an interrupted run.
-    if prefix.exists() {
-        std::fs::remove_dir_all(prefix).with_context(|| format!("failed to remove {}", prefix.display()))?;
-    }
-    run(Command::new(micromamba)
-        .args(["create", "--yes", "--quiet", "--channel", "conda-forge", "--prefix"])
-        .arg(prefix)
-        .args(packages))
-    .with_context(|| format!("failed to install {names}; is conda-forge reachable?"))
+pub fn install_java() -> Result<()> {
+    install(&[("/usr/bin/javac", "default-jdk-headless")])
 }
 
 pub fn install_for_nodes() -> Result<()> {
@@ -147,7 +110,6 @@ pub fn install_for_tests() -> Result<()> {
                 UMOCI,
                 DNSMASQ,
                 WIREFILTER,
-                JAVA,
             ],
         ]
         .concat(),

@@ -1,8 +1,6 @@
 //! Installs tools from PyPI, each in its own virtual environment under the target directory.
 //!
-//! `python/NAME.txt` in this crate pins a tool and all its dependencies. A stamp file records the installed
-//! pins, so a tool is not installed twice. Tests find a tool in `target/tools/NAME/bin`
-//! (`dev_testkit::tool`).
+//! `python/NAME.txt` in this crate pins a tool and all its dependencies.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -10,34 +8,21 @@ use std::process::Command;
 use anyhow::{Context, Result};
 
 use crate::command::run;
-use crate::packages;
+use crate::{packages, tools};
 
 /// Returns the directory with the tool's programs. Installs the tool if it is missing or its pins have
 /// changed.
 pub fn tool(target: &Path, name: &str, pins: &str) -> Result<PathBuf> {
-    let venv_dir = target.join("tools").join(name);
-    let programs = venv_dir.join("bin");
-    let stamp = venv_dir.join(".pins");
-    if std::fs::read_to_string(&stamp).is_ok_and(|text| text == pins) {
-        return Ok(programs);
-    }
-    packages::install_for_python()?;
-    // Remove any partial installation from an interrupted run.
-    if venv_dir.exists() {
-        std::fs::remove_dir_all(&venv_dir)
-            .with_context(|| format!("failed to remove {}", venv_dir.display()))?;
-    }
-    run(Command::new("python3").args(["-m", "venv"]).arg(&venv_dir))
-        .with_context(|| format!("{name} needs a Python with venv; install python3-venv"))?;
-    let requirements = venv_dir.join("pins.txt");
-    std::fs::write(&requirements, pins)
-        .with_context(|| format!("failed to write {}", requirements.display()))?;
-    run(Command::new(programs.join("pip"))
-        .args(["install", "--quiet", "--disable-pip-version-check", "--no-deps", "--requirement"])
-        .arg(&requirements))
-    .with_context(|| format!("failed to install {name}; is PyPI reachable?"))?;
-    std::fs::write(&stamp, pins).with_context(|| format!("failed to write {}", stamp.display()))?;
-    Ok(programs)
+    tools::install(target, name, pins, |dir| {
+        packages::install_for_python()?;
+        run(Command::new("python3").args(["-m", "venv"]).arg(dir))?;
+        let requirements = dir.join("pins.txt");
+        std::fs::write(&requirements, pins)
+            .with_context(|| format!("failed to write {}", requirements.display()))?;
+        run(Command::new(dir.join("bin/pip"))
+            .args(["install", "--quiet", "--disable-pip-version-check", "--no-deps", "--requirement"])
+            .arg(&requirements))
+    })
 }
 
 /// Installs moto, a mock of AWS that serves EC2, ELBv2 and S3 over HTTP.

@@ -30,7 +30,7 @@ pub struct TestOptions {
     /// micromamba. Each of the flags below implies this one
     #[arg(long)]
     system: bool,
-    /// Also run the long random searches, and the slow variants of other tests
+    /// Also run the long random searches, the Java client, and the slow variants of other tests
     #[arg(long)]
     long: bool,
     /// Also build the release files, and run the whole-fleet test with the packaged binary
@@ -79,6 +79,9 @@ pub fn run_tests(options: &TestOptions) -> Result<()> {
     kubectl::install(&target)?;
     let node = timed("console", || console::build(&root, &target))?;
     timed("nextest", || nextest::install(&target))?;
+    if options.long {
+        timed("Java client", || fabric8::install(&target))?;
+    }
 
     // Installing the tools mostly waits for the network, so it runs beside the compiler.
     let artifacts = std::thread::scope(|scope| {
@@ -229,7 +232,8 @@ fn count_in_sources(path: &Path, patterns: &[&str]) -> Result<usize> {
     Ok(patterns.iter().map(|pattern| source.matches(pattern).count()).sum())
 }
 
-/// Installs the programs that the tests of a tier drive, apart from kubectl and the installed Debian packages.
+/// Installs the programs that the tests of a tier drive, apart from the default kubectl, the Java client and the
+/// installed Debian packages.
 pub fn install_tools(tier: TestTier, node: &console::Node) -> Result<()> {
     let target = target_dir()?;
     if tier >= TestTier::SystemSample {
@@ -244,12 +248,11 @@ pub fn install_tools(tier: TestTier, node: &console::Node) -> Result<()> {
         python::aiosmtpd(&target)?;
         python::kubernetes(&target)?;
         python::operators(&target)?;
-        fabric8::install(&target)?;
+        kubectl::install_for_transcripts(&target, tier)?;
         terraform::install_from_conda(&target)?;
     }
     if tier >= TestTier::Long {
         python::schemathesis(&target)?;
-        kubectl::install_oldest(&target)?;
     }
     Ok(())
 }
