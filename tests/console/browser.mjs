@@ -111,7 +111,7 @@ async function finishAnimations(page) {
             animation.playState === "running" && Number.isFinite(animation.effect.getComputedTiming().endTime),
         );
       if (running.length === 0) return;
-      running.forEach((animation) => animation.finish());
+      for (const animation of running) animation.finish();
     }
   });
 }

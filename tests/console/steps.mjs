@@ -148,6 +148,8 @@ export async function submitReviewed(page, name) {
 /** Closes all toasts and waits until they are gone, so they cannot cover a control or appear in a screenshot. */
 export async function dismissToasts(page) {
   // Click from inside the page: a toast can expire between being located and being clicked.
-  await page.locator(".toast button").evaluateAll((buttons) => buttons.forEach((close) => close.click()));
+  await page.locator(".toast button").evaluateAll((buttons) => {
+    for (const close of buttons) close.click();
+  });
   await page.locator(".toast").first().waitFor({ state: "detached" });
 }

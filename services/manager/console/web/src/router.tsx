@@ -39,7 +39,7 @@ const signIn = createRoute({
   getParentRoute: () => root,
   path: "/sign-in",
   validateSearch: (search: Record<string, unknown>): { to?: string } => {
-    const to = search["to"];
+    const to = search.to;
     // Allow only same-origin paths: `//host` would be an open redirect, also with a tab or a newline, which browsers drop.
     return typeof to === "string" && /^\/(?![/\\\s])/.test(to) ? { to } : {};
   },

@@ -63,6 +63,7 @@ export function jobFromCronJob({ metadata: { name, uid }, spec }: AnyObject) {
   return { apiVersion: "batch/v1", kind: "Job", metadata, spec: template.spec };
 }
 
+// biome-ignore lint/suspicious/noExplicitAny: A template is part of an `AnyObject`.
 export type Revision = { number: number; created: string | undefined; template: Record<string, any> };
 
 /** Returns the revisions of a workload among ReplicaSets or ControllerRevisions, newest first. The first is the current one. */
@@ -121,7 +122,8 @@ export async function drain(
   let initial: Set<string> | undefined;
   while (!signal.aborted) {
     const listed = ((await kube.request<{ items?: Pod[] }>(podsOfNode(node))).items ?? []).filter(isEvictable);
-    const uids = (initial ??= new Set(listed.map((pod) => pod.metadata.uid)));
+    initial ??= new Set(listed.map((pod) => pod.metadata.uid));
+    const uids = initial;
     const pods = listed.filter((pod) => uids.has(pod.metadata.uid));
     const blocked: string[] = [];
     for (const { name, namespace = "", uid, deletionTimestamp } of pods.map((pod) => pod.metadata)) {

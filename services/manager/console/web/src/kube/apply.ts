@@ -197,7 +197,7 @@ export async function previewEdit(
   const body = {
     ...changed,
     ...identity(base),
-    metadata: { ...(changed["metadata"] as Fields | undefined), ...identity(base).metadata },
+    metadata: { ...(changed.metadata as Fields | undefined), ...identity(base).metadata },
   };
   const applied = await tryApply(kube, path, { patch: "apply", body }, conflicts).catch((thrown: unknown) => {
     // The patch is valid, so the apply is invalid only because of the fields that it cannot remove.
@@ -218,7 +218,7 @@ export async function previewEdit(
       }
       const fields = request.body as Fields;
       const metadata = {
-        ...(fields["metadata"] as Fields | undefined),
+        ...(fields.metadata as Fields | undefined),
         resourceVersion: latest.metadata.resourceVersion,
       };
       try {
@@ -287,7 +287,9 @@ export async function previewManifest(
         "The server checks this object only when you apply it, because its namespace or its definition does not exist yet.",
       );
     } else {
-      const onWarning = (header: string) => void (preview.warnings = parseWarnings(header));
+      const onWarning = (header: string) => {
+        preview.warnings = parseWarnings(header);
+      };
       const applied = await tryApply(kube, path, { ...request, onWarning }, preview.conflicts);
       [request, preview.after] = [applied.request, applied.after];
       // Browsers log a GET of a missing object as an error, so this is a list. The user may lack the right to it.

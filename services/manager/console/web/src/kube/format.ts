@@ -167,6 +167,7 @@ export const textOf = (value: unknown): string =>
   value === undefined || value === null ? "" : typeof value === "object" ? JSON.stringify(value) : String(value);
 
 /** Returns the objects in a field that should be a list of objects, and ignores anything else. */
+// biome-ignore lint/suspicious/noExplicitAny: The records are parts of an `AnyObject`.
 export const recordsOf = (value: unknown): Record<string, any>[] =>
   Array.isArray(value) ? value.filter((one) => typeof one === "object" && one !== null) : [];
 

@@ -20,7 +20,7 @@ export type Release = {
 /** Groups Secrets with the label `owner=helm` by release. It needs only their metadata. */
 export function releasesOf(secrets: readonly KubeObject[]): Release[] {
   const releases = new Map<string, Release>();
-  const version = ({ metadata }: KubeObject) => Number(metadata.labels?.["version"]) || 0;
+  const version = ({ metadata }: KubeObject) => Number(metadata.labels?.version) || 0;
   for (const secret of secrets.toSorted((a, b) => version(b) - version(a))) {
     const { labels: { name, status = "unknown" } = {}, namespace = "", creationTimestamp } = secret.metadata;
     if (!name) continue;

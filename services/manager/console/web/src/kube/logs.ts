@@ -88,6 +88,7 @@ export function printable(line: string): string {
   // Copied, because a slice keeps the whole string in memory.
   const cut = line.length > MAX_LINE_LENGTH ? structuredClone(`${line.slice(0, MAX_LINE_LENGTH)}…`) : line;
   return cut.replace(
+    // biome-ignore lint/suspicious/noControlCharactersInRegex: It removes those characters.
     /\x1b(?:\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b]*(?:\x07|\x1b\\)|[ -/]*[0-~])|[\x00-\x08\x0a-\x1f\x7f]/g,
     "",
   );
@@ -127,6 +128,7 @@ export class LogFollower {
   #log: Log = { lines: [], phase: "connecting", error: undefined, truncated: false };
   #listeners = new Set<() => void>();
   #streams = new Map<string, Stream>();
+  // biome-ignore lint/correctness/noUnusedPrivateClassMembers: `??=` reads it.
   #batchTimer: ReturnType<typeof setTimeout> | undefined;
   #next = 1;
 

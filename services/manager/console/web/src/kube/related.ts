@@ -9,6 +9,7 @@ export type Reference = { apiVersion: string; kind: string; namespace: string | 
 export function podTemplate(
   resource: string,
   object: AnyObject,
+  // biome-ignore lint/suspicious/noExplicitAny: A template is part of an `AnyObject`.
 ): { metadata?: { labels?: Record<string, string> }; spec?: Record<string, any> } | undefined {
   if (resource === "pods") return object;
   if (resource === "cronjobs.batch") return object.spec?.jobTemplate?.spec?.template;

@@ -21,6 +21,7 @@ test.each([
   ["", "%25"],
   ["../x?y", "..%2Fx%3Fy"],
 ])("the name %j stays one segment", (name, expected) => {
+  // biome-ignore lint/style/noNonNullAssertion: The list is a constant of this test.
   expect(resourcePath(resources[0]!, "shop", name)).toBe(`/apis/a.io/v2/namespaces/shop/networkpolicies/${expected}`);
 });
 
@@ -42,7 +43,7 @@ test("a hidden Secret shows only which values changed", () => {
     data,
   });
   const hidden = hideSecret(secret({ a: "private", b: "private" }), secret({ a: "private", b: "old" }));
-  expect(hidden["data"]).toEqual({ a: "(hidden)", b: "(hidden, changed)" });
+  expect(hidden.data).toEqual({ a: "(hidden)", b: "(hidden, changed)" });
   expect(toYaml(hidden)).not.toContain("private");
 });
 

@@ -56,7 +56,7 @@ test("an enum of a custom resource may hold any value", () => {
   const hostile = new Map([
     [
       "v1",
-      { Pod: { ...definitions["Pod"], properties: { apiVersion: {}, kind: {}, mode: { enum: [{ toString: 1 }] } } } },
+      { Pod: { ...definitions.Pod, properties: { apiVersion: {}, kind: {}, mode: { enum: [{ toString: 1 }] } } } },
     ],
   ]);
   const text = `${pod}mode: a`;

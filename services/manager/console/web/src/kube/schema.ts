@@ -132,7 +132,7 @@ export function validate(text: string, schemas: Schemas): Problem[] {
   };
   for (const document of parseDocuments(text)) {
     for (const { pos, message } of document.errors)
-      problems.push({ from: pos[0], to: pos[1], severity: "error", message: message.replace(/ at line \d+[^]*/, "") });
+      problems.push({ from: pos[0], to: pos[1], severity: "error", message: message.replace(/ at line \d+.*/s, "") });
     if (document.errors.length > 0 || !isMap(document.contents)) continue;
     const { definitions, root } = findRoot(schemas, document.get("apiVersion"), document.get("kind"));
     check(definitions, document.contents, root, String(document.get("kind")), document.contents.items[0]?.key);

@@ -18,6 +18,7 @@ export type Metadata = {
 export type KubeObject = { apiVersion?: string; kind?: string; metadata: Metadata };
 
 /** An object of any kind. The fields of a custom resource can have any type, so convert them with `String` to show them. */
+// biome-ignore lint/suspicious/noExplicitAny: The console has no types for the fields of most kinds.
 export type AnyObject = KubeObject & { [field: string]: any };
 
 export type Condition = {

@@ -107,6 +107,7 @@ export function Frame<Access>({
         />
       </MenuSlot.Fill>
       <div className={isMenuOpen ? "sidebar open" : "sidebar"}>
+        {/* biome-ignore lint/a11y/useKeyWithClickEvents: Enter on a link also sends a click. */}
         <nav aria-label={`Pages of ${name}`} onClick={() => setMenuOpen(false)}>
           {allowed.map(sidebarLink)}
         </nav>

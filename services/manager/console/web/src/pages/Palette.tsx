@@ -257,6 +257,7 @@ function Results({ text, setText, entries, onClose, status }: ResultsProps) {
       />
       <div role="listbox" id={id} aria-label="Results" hidden={shown.length === 0}>
         {shown.map((entry, index) => (
+          // biome-ignore lint/a11y: The search field keeps the focus, and handles the keys.
           <div
             key={index}
             role="option"

@@ -71,6 +71,7 @@ export function Fields<T extends object>({ fields, value, onChange, prefix = "" 
 }
 
 /** `onChange` gets `undefined` for an empty input. */
+// biome-ignore lint/suspicious/noExplicitAny: The field's specification determines the type.
 type ValueProps = { name: string; value: any; onChange: (value: unknown) => void };
 type InputProps<Type> = ValueProps & { field: Extract<FieldSpec, { type: Type }> };
 

@@ -265,7 +265,7 @@ export function Labels({ of }: { of: { labels?: Record<string, string> } }) {
 export function CopyBlock({ text, label, secret }: { text: string; label: string; secret?: boolean }) {
   return (
     <div className="copy-block">
-      <pre tabIndex={0} aria-label={label} className={secret ? "secret" : undefined}>
+      <pre role="group" tabIndex={0} aria-label={label} className={secret ? "secret" : undefined}>
         {text}
       </pre>
       <CopyButton text={text} label={label} />

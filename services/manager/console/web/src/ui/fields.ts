@@ -17,6 +17,7 @@ type Common = {
   /** The field is shown only when an object is created. */
   fixed?: boolean;
   /** The field applies only to objects for which this is true. */
+  // biome-ignore lint/suspicious/noExplicitAny: Each form has its own type of object.
   when?: (object: any) => boolean;
   /** The value that applies while the field is unset. */
   default?: unknown;
@@ -42,6 +43,7 @@ export type FieldSpec = Common &
     /** A map of strings. */
     | { type: "pairs"; item: string; keyLabel: string; valueLabel: string; options?: readonly Option[] }
     /** A list of objects. `initial` is a new one. */
+    // biome-ignore lint/suspicious/noExplicitAny: Each field has its own type of row.
     | { type: "rows"; item: string; fields: readonly FieldSpec[]; initial?: Json; summary: (row: any) => string }
   );
 

@@ -112,12 +112,14 @@ function TypedFilter({ label, parameter, isTime }: { label: string; parameter: s
   const [saved, save] = useSearchParam(parameter);
   const [typed, setTyped] = useState<string>();
   const toParameter = (text: string) => (isTime ? (new Date(text).toJSON() ?? "") : text.trim());
+  // biome-ignore lint/correctness/useExhaustiveDependencies: Only typing restarts the delay.
   useEffect(() => {
     if (typed === undefined) return;
     const timer = setTimeout(() => save(toParameter(typed)), TYPING_DELAY_MS);
     return () => clearTimeout(timer);
   }, [typed]);
   // A link can change the filter too.
+  // biome-ignore lint/correctness/useExhaustiveDependencies: Running on every render would discard the typed text.
   useEffect(() => setTyped((text) => (text !== undefined && toParameter(text) === saved ? text : undefined)), [saved]);
   const value = typed ?? (isTime ? localInput(saved).slice(0, 16) : saved);
   return (

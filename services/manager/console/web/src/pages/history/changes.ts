@@ -64,7 +64,7 @@ export function reversePatch(before: AnyObject, after: AnyObject, present: AnyOb
   if (!isMap(patch)) return undefined;
   return {
     ...patch,
-    metadata: { ...(patch["metadata"] as object | undefined), resourceVersion: present.metadata.resourceVersion },
+    metadata: { ...(patch.metadata as object | undefined), resourceVersion: present.metadata.resourceVersion },
   };
 }
 

@@ -33,6 +33,7 @@ export function BootLogDialog({
               ref={scrollToEnd}
               className="log boot-log"
               tabIndex={0}
+              role="group"
               aria-label="Console output"
             >
               {found.log || "There is no output yet. A cloud may need some minutes to show it."}

@@ -1,3 +1,4 @@
+// biome-ignore-all lint/suspicious/noTemplateCurlyInString: The tests check how `${` is escaped.
 import { expect, test } from "vitest";
 import { cliEquivalent, type ClusterDraft, terraformEquivalent } from "./equivalents";
 

@@ -18,7 +18,8 @@ export function useDrain(node: string): { start: (() => void) | undefined; note:
   const running = useRef<AbortController>(undefined);
   useEffect(() => () => running.current?.abort(), []);
   const start = () => {
-    const { signal } = (running.current = new AbortController());
+    running.current = new AbortController();
+    const { signal } = running.current;
     setProgress({ total: 0, remaining: 0, blocked: [] });
     drain(kube, node, signal, setProgress)
       .then(

@@ -90,6 +90,7 @@ export default function Namespaces({ path }: { path: string }) {
   const { names, isComplete } = useNamespaceNames();
   const entries = useResources<AccessEntry>(can("list_access_entries") ? `${path}/access-entries` : undefined).data;
   const mayShare = can("create_access_entry");
+  // biome-ignore lint/correctness/useExhaustiveDependencies: `links` is a new object in every render.
   const columns = useMemo((): Column<string>[] => {
     const people = (name: string) =>
       (entries ?? [])

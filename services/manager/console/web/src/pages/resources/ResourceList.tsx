@@ -1,7 +1,7 @@
 /** Lists the objects of any resource type, with the columns that kubectl shows. */
 
 import { Link, useNavigate, useParams } from "@tanstack/react-router";
-import { useMemo } from "react";
+import { useCallback, useMemo } from "react";
 import { objectStatus, textOf, wordTone } from "../../kube/format";
 import { useCan, useCanList, useCollection, useDiscovery } from "../../kube/hooks";
 import { cellsOf, keyOf, type TableColumn } from "../../kube/listwatch";
@@ -93,14 +93,14 @@ function Objects({ resource }: { resource: ApiResource }) {
   const title = pluralTitle(resource);
 
   const [status, setStatus] = useSearchParam("status");
-  const statusOf = (object: AnyObject) => objectStatus(resource.id, object)?.text ?? "";
+  const statusOf = useCallback((object: AnyObject) => objectStatus(resource.id, object)?.text ?? "", [resource.id]);
   const rows = useMemo(
     () => objects.items.filter((object) => !status || statusOf(object) === status).sort(compareNames),
-    [objects.items, status],
+    [objects.items, status, statusOf],
   );
   const statuses = useMemo(
     () => (computed ? plainOptions([...objects.items.map(statusOf), status].filter(Boolean).sort()) : []),
-    [objects.items, status],
+    [objects.items, status, statusOf, computed],
   );
   const statusFilter = computed && (
     <SelectField
@@ -112,8 +112,8 @@ function Objects({ resource }: { resource: ApiResource }) {
     />
   );
 
-  // The widths do not follow later changes of the rows, which would make the table jump.
   const podColumns = usePodColumns(resource.id === "pods", namespace);
+  // biome-ignore lint/correctness/useExhaustiveDependencies: The table would jump if the widths followed the rows.
   const columns = useMemo((): Column<AnyObject>[] => {
     const place = resource.namespaced && !namespace ? [namespaceColumn] : [];
     if (podColumns) return [{ ...nameColumn("pods"), width: 13 }, ...podColumns.toSpliced(1, 0, ...place)];

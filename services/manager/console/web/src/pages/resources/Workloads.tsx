@@ -69,6 +69,7 @@ export function useWorkloads(namespace: string | undefined): Snapshot<WorkloadRo
       error: sources.find((one) => one.error)?.error,
       truncated: sources.some((one) => one.truncated),
     };
+    // biome-ignore lint/correctness/useExhaustiveDependencies: The number of sources is constant.
   }, sources);
 }
 

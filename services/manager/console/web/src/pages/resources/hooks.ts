@@ -1,3 +1,5 @@
+// biome-ignore-all lint/correctness/useHookAtTopLevel: `useSideCollection` runs in a loop of constant length.
+
 /** Watches the collections that an object's page shows beside the object. */
 
 import { useMemo } from "react";
@@ -53,6 +55,7 @@ export function useOwnerTree(resource: string, object: AnyObject): TreeRow[] {
       : "";
   // The page is remounted for each object, so the number of hooks never changes.
   const lists = types.map((id) => useSideCollection(id, namespace, selector ? { labelSelector: selector } : {}).items);
+  // biome-ignore lint/correctness/useExhaustiveDependencies: `types` follows `resource`, and `lists` is spread.
   return useMemo(() => {
     const line = [{ resource, object }];
     for (const owner of [parent, grandparent, top]) {
