@@ -200,7 +200,7 @@ def draw(groups, budget, seed):
         )
     for group in groups:
 
-        def key(mutation):
+        def key(mutation, group=group):
             weight = CLASS_WEIGHTS.get(mutation.kind, 1) * path_weight(mutation.path)
             if group.op in ("update", "apply"):
                 weight *= 0.4**mutation.added_parents

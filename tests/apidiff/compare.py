@@ -175,9 +175,12 @@ def reason_not_counted(aspects, limits):
             return "upstream skips the check in a dry run"
     if verdict and verdict["codes"][0] == 500:
         return "upstream returns 500"
-    if verdict and verdict["side"] == "we-reject":
-        if all(any(re.search(limit["message"], message) for limit in limits) for message in verdict["ours"]):
-            return "documented limit"
+    if (
+        verdict
+        and verdict["side"] == "we-reject"
+        and all(any(re.search(limit["message"], message) for limit in limits) for message in verdict["ours"])
+    ):
+        return "documented limit"
     return None
 
 

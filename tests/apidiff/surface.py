@@ -131,11 +131,11 @@ def defaults(upstream, ours):
 def metrics(upstream, ours):
     def families(server):
         text = server.send(Request("GET", "/metrics", headers={"Accept": "text/plain"})).text
-        found = {name: {"type": kind} for name, kind in re.findall(r"^# TYPE (\S+) (\S+)", text, re.M)}
-        for name, labels in re.findall(r"^(\w+?)(?:_count)?\{(.*)\} ", text, re.M):
+        found = {name: {"type": kind} for name, kind in re.findall(r"^# TYPE (\S+) (\S+)", text, re.MULTILINE)}
+        for name, labels in re.findall(r"^(\w+?)(?:_count)?\{(.*)\} ", text, re.MULTILINE):
             if name in found:
                 found[name]["labels"] = " ".join(sorted(set(re.findall(r'(\w+)="', labels)) - {"quantile"}))
-        return found, re.findall(r"^# HELP (\S+) \[STABLE\]", text, re.M)
+        return found, re.findall(r"^# HELP (\S+) \[STABLE\]", text, re.MULTILINE)
 
     (expected, stable), (actual, _) = families(upstream), families(ours)
     report("metrics", expected, actual, shown=20)

@@ -46,7 +46,7 @@ def free_port():
 
 
 def succeeds(*command):
-    return subprocess.run(command, capture_output=True).returncode == 0
+    return subprocess.run(command, capture_output=True, check=False).returncode == 0
 
 
 class Processes(contextlib.ExitStack):
@@ -347,8 +347,10 @@ def summarize(suite, results, problems, out):
             passed[sig] += result["State"] == "passed"
     share = 100 * passed.total() / max(counted.total(), 1)
     lines = [
-        f"{suite}: {passed.total()} of {counted.total()} passed, {share:.2f} % (required: {TARGETS[suite]} %); "
-        f"{len(results) - counted.total()} more skipped themselves"
+        (
+            f"{suite}: {passed.total()} of {counted.total()} passed, {share:.2f} % (required: {TARGETS[suite]} %); "
+            f"{len(results) - counted.total()} more skipped themselves"
+        )
     ]
     lines += [f"  {sig}: {passed[sig]} of {counted[sig]}" for sig in sorted(counted)]
     return share >= TARGETS[suite] and not problems, lines + problems

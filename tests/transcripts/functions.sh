@@ -1,3 +1,4 @@
+# shellcheck shell=bash
 # Shell functions available to transcript commands.
 
 # `await TEXT COMMAND…`: repeats the command until its output contains TEXT. Prints nothing.
@@ -19,6 +20,7 @@ await_deployment() {
 
 # `serving COMMAND…`: starts a server that picks its own port and sets $at to its address. The server is killed when the
 # shell exits.
+# shellcheck disable=SC2034,SC2064 # The caller reads $at, and the trap needs the present value of $!.
 serving() {
     local line
     exec {said}< <(exec "$@" 2>&1)

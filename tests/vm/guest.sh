@@ -1,6 +1,7 @@
+#!/bin/sh
 # Runs in the guest at each boot. /test has the package, kubectl and the demo image.
 set -eu
-export PATH=/test:$PATH HOME=/root ROADSTEAD_DATA=/var/lib/roadstead-manager KUBECONFIG=/root/kubeconfig
+export PATH="/test:$PATH" HOME=/root ROADSTEAD_DATA=/var/lib/roadstead-manager KUBECONFIG=/root/kubeconfig
 trap '[ $? = 0 ] || diagnose' EXIT
 
 diagnose() {

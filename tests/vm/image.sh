@@ -1,3 +1,4 @@
+#!/bin/sh
 # Creates a minimal Debian with systemd and Debian's kernel, an NFS server, and no container runtime:
 # sh image.sh DIRECTORY
 set -eu

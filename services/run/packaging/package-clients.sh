@@ -22,7 +22,7 @@ zip --quiet --junk-paths -X "$staging/provider.zip" "$provider"
 install -m 644 "$staging/provider.zip" "$release/terraform-provider-roadstead_${version}_$platform.zip"
 
 # Without the variable, the `tar` of macOS would add a file with the extended attributes of each one.
-(cd "$module" && COPYFILE_DISABLE=1 tar -czf "$release/terraform-roadstead-cluster_$version.tar.gz" README.md *.tf)
+(cd "$module" && COPYFILE_DISABLE=1 tar -czf "$release/terraform-roadstead-cluster_$version.tar.gz" -- README.md *.tf)
 
 if [ $# -gt 4 ]; then
     # `roadstead up` leaves a link to its own binary under this name.

@@ -66,7 +66,7 @@ def main():
     threading.Thread(target=lambda: asyncio.run(kopf.operator(namespaces=[NAMESPACE])), daemon=True).start()
     for size in (1, 2):
         client.apply(Gadget(metadata={"name": "one", "namespace": NAMESPACE}, spec={"size": size}))
-        wait_for(client, lambda _, gadget: gadget.get("status", {}).get("reconcile") == {"size": size})
+        wait_for(client, lambda _, gadget, size=size: gadget.get("status", {}).get("reconcile") == {"size": size})
         print(f"ok: size {size} is reconciled", flush=True)
     client.delete(Gadget, "one", namespace=NAMESPACE)
     deleted.wait()

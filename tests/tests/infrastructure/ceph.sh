@@ -1,3 +1,4 @@
+#!/bin/sh
 # Starts one monitor, one OSD that keeps its data in memory, and radosgw on port 9000: sh ceph.sh ROOT_FILE_SYSTEM
 #
 # The caller must have its own mount, network and PID namespaces, with which the mounts and the daemons end.

@@ -38,7 +38,7 @@ def result_of(request):
     try:
         request()
         return "ok"
-    except Exception as error:
+    except Exception as error:  # noqa: BLE001 (the test sees every failure)
         return repr(error)
 
 

@@ -54,7 +54,7 @@ def repeat(probe, interval, attempt):
             attempt()
             count += 1
             slowest = max(slowest, time.monotonic() - started)
-        except Exception as error:
+        except Exception as error:  # noqa: BLE001 (the test sees every failure)
             record("failed", probe=probe, error=f"{error!r} after {time.monotonic() - started:.1f} s")
 
         if count and time.monotonic() - reported > 0.5:
@@ -222,7 +222,7 @@ def run_database():
                     print(count, file=file, flush=True)
                     os.fsync(file.fileno())
                     connection.sendall(str(count).encode())
-            except (socket.timeout, ConnectionError):
+            except (TimeoutError, ConnectionError):
                 pass
         record("stopping")
         listener.close()

@@ -1,3 +1,4 @@
+#!/bin/bash
 # Creates, freezes and thaws the machines' disks. Its argument is an empty directory. See disks.rs.
 #
 # It reads lines "ACTION MACHINE" from the pipe `requests`, and writes a line to the pipe `responses` for each.

@@ -1,3 +1,4 @@
+#!/bin/sh
 # Controls the machines of the whole-fleet test: sh service.sh ACTION MACHINE [COMMAND...]
 set -eu
 lab=$(dirname "$(realpath "$0")")
@@ -12,7 +13,7 @@ case $action in
         FAKETIME_CACHE_DURATION=1 FAKETIME_DONT_FAKE_MONOTONIC=1 exec "$@"
         ;;
     wipe) # Replaces the machine's disk with an empty one.
-        rm -rf "$root/etc" "$root/version"
+        rm -rf "${root:?}/etc" "$root/version"
         find "$root/var/lib" -mindepth 1 -delete
         mkdir "$root/etc"
         cp -L /etc/passwd /etc/group /etc/nsswitch.conf /etc/resolv.conf /etc/ld.so.cache "$root/etc"
@@ -21,10 +22,11 @@ case $action in
         ;;
     enter) # Runs a command on the machine, with the machine's version of Roadstead.
         export PATH="$lab/bin:$PATH" ROADSTEAD_CONFIG="$lab/login" HOME="$lab"
-        [ ! -f "$root/version" ] || export ROADSTEAD_TEST_VERSION="$(cat "$root/version")"
+        [ ! -f "$root/version" ] || ROADSTEAD_TEST_VERSION=$(cat "$root/version")
         [ -e "$root.binary" ] && binary=$root.binary || binary=$lab/binary
         [ -e "$lab/clock/$machine" ] || ln -sf offset "$lab/clock/$machine"
-        export LAB_CLOCK="$lab/clock/$machine" LAB_BINARY="$(realpath "$binary")"
+        LAB_BINARY=$(realpath "$binary")
+        export LAB_CLOCK="$lab/clock/$machine" LAB_BINARY ROADSTEAD_TEST_VERSION
         [ "$machine" != workstation ] || exec "$@"
         exec nsenter --net="/run/netns/$machine" unshare --mount --uts sh -ec \
             'mount --bind "$0/etc" /etc; mount --bind "$0/var/lib" /var/lib; hostname "${0##*/}"; exec "$@"' "$root" "$@"
@@ -44,7 +46,7 @@ case $action in
         ;;
     stop | kill) # Sends SIGTERM or SIGKILL, and waits until the service has exited.
         [ "$action" = stop ] && signal=TERM || signal=KILL
-        flock --nonblock "$root.lock" true || kill -s $signal "$(cat "$root.pid")"
+        flock --nonblock "$root.lock" true || kill -s "$signal" "$(cat "$root.pid")"
         flock "$root.lock" true
         ;;
     pause) kill -s STOP "$(cat "$root.pid")" ;;

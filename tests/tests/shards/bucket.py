@@ -22,7 +22,7 @@ OWN_PREFIXES = {"default": "fleet/cluster/", "public": "fleet/shards/public/", "
 
 
 def json_blocks(guide):
-    return [json.loads(block) for block in re.findall(r"```json\n(.*?)```", (GUIDES / guide).read_text(), re.S)]
+    return [json.loads(block) for block in re.findall(r"```json\n(.*?)```", (GUIDES / guide).read_text(), re.DOTALL)]
 
 
 def connect(user, secret=None):

@@ -1,5 +1,6 @@
 # Prepares a machine for `kubeadm join`: makes the cluster's name resolvable, and installs the companion as a service.
 # The controller sets hosts_entry, binary_url and binary_sha256 above.
+# shellcheck shell=sh disable=SC2154
 set -eu
 
 if [ -n "$hosts_entry" ] && ! grep -qxF "$hosts_entry" /etc/hosts; then

@@ -27,8 +27,10 @@ MIGRATIONS = [
     [
         "keystone-manage db_sync",
         "keystone-manage fernet_setup --keystone-user root --keystone-group root",
-        f"keystone-manage bootstrap --bootstrap-password {settings.PASSWORD} --bootstrap-region-id {settings.REGION}"
-        f" --bootstrap-internal-url {settings.KEYSTONE} --bootstrap-public-url {settings.PROXY}/identity/v3",
+        (
+            f"keystone-manage bootstrap --bootstrap-password {settings.PASSWORD} --bootstrap-region-id {settings.REGION}"
+            f" --bootstrap-internal-url {settings.KEYSTONE} --bootstrap-public-url {settings.PROXY}/identity/v3"
+        ),
     ],
     [
         "nova-manage api_db sync",

@@ -11,8 +11,10 @@ START_TIMEOUT_SECONDS = 1200
 
 def start(name, command, environment=None):
     """Starts a process whose output goes to the log file `name`."""
-    log = open(f"/run/logs/{name}.log", "a")
-    return subprocess.Popen(command, stdout=log, stderr=subprocess.STDOUT, env={**os.environ, **(environment or {})})
+    with open(f"/run/logs/{name}.log", "a") as log:
+        return subprocess.Popen(
+            command, stdout=log, stderr=subprocess.STDOUT, env={**os.environ, **(environment or {})}
+        )
 
 
 def wait_for_port(port, process):

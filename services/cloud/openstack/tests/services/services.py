@@ -96,7 +96,7 @@ def nova():
     threading.Event().wait()
 
 
-def connect_loop_device(_driver, volume, _connector, devices={}):
+def connect_loop_device(_driver, volume, _connector, devices={}):  # noqa: B006 (shared by all calls)
     """Gives a volume real storage, because LVM and iSCSI need features that not every kernel has."""
     if volume.id not in devices:
         path = f"/run/state/volume-{volume.id}"
@@ -105,7 +105,7 @@ def connect_loop_device(_driver, volume, _connector, devices={}):
         device = subprocess.check_output(["losetup", "--find", "--show", path], text=True).strip()
 
         # The kernel removes a detached loop device when its last user exits.
-        devices[volume.id] = open(device)
+        devices[volume.id] = open(device)  # noqa: SIM115
         subprocess.run(["losetup", "--detach", device], check=True)
     return {"driver_volume_type": "local", "data": {"device_path": devices[volume.id].name}}
 

@@ -1,3 +1,4 @@
+#!/bin/bash
 # The init process of a test machine, in its own namespaces. It builds what a node image would have, and runs boot.sh.
 # Usage: machine.sh NAME DIRECTORY KUBERNETES_PROGRAMS IMAGES
 set -eu
