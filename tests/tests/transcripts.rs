@@ -4,7 +4,7 @@
 //! Each kubectl version has its own test, with a cluster and a machine for the commands that need one. The older
 //! versions run only with `--long`.
 //!
-//! - `ROADSTEAD_GOLDEN=write` records the actual output as the expected output of the versions that run. After
+//! - `EXPECTORATE=overwrite` records the actual output as the expected output of the versions that run. After
 //!   adding or changing a command, record all versions.
 //! - `ROADSTEAD_KUBECONFIG=FILE` runs the commands that need no node against another cluster, such as an
 //!   empty upstream cluster, and shows the differences.
@@ -83,17 +83,15 @@ impl TranscriptFile {
         Ok(Transcript::parse(&text, self.versions))
     }
 
-    /// Stores `outputs` as the expected output of one version.
-    fn record(&self, version: &str, outputs: &[String]) -> Result<()> {
-        // The tests of other versions update the same file. The lock keeps their updates, and the rename keeps them
-        // from reading half a file.
+    /// Asserts that `outputs` is the expected output of one version.
+    fn assert_outputs(&self, version: &str, outputs: &[String]) -> Result<()> {
+        // The tests of other versions may overwrite the same file. The lock keeps their updates.
         let directory = std::fs::File::open(transcripts_dir())?;
         directory.lock()?;
         let mut transcript = self.read()?;
         transcript.record(version, outputs);
-        let draft = self.path().with_extension("new");
-        std::fs::write(&draft, transcript.to_string())?;
-        Ok(std::fs::rename(draft, self.path())?)
+        expectorate::assert_contents(self.path(), &transcript.to_string());
+        Ok(())
     }
 }
 
@@ -171,17 +169,7 @@ impl ShellUser {
 }
 
 fn check_results(results: Vec<TranscriptResult>) -> Result<()> {
-    if std::env::var_os("ROADSTEAD_GOLDEN").is_some_and(|value| value == "write") {
-        return results.iter().try_for_each(|result| result.script.record(result.version, &result.outputs));
-    }
-    let mut report = String::new();
-    for result in &results {
-        for difference in result.script.read()?.differences(result.version, &result.outputs) {
-            report += &format!("{} {}: {difference}\n", result.script.program, result.version);
-        }
-    }
-    ensure!(report.is_empty(), "{report}");
-    Ok(())
+    results.iter().try_for_each(|result| result.script.assert_outputs(result.version, &result.outputs))
 }
 
 /// Every subcommand of the newest kubectl must appear in a transcript.

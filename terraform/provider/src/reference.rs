@@ -1,7 +1,7 @@
 //! Generates `docs/reference/terraform.md`, and `terraform/docs` in the Terraform registry's format, from the schemas
 //! and the examples in `terraform/examples`.
 //!
-//! `UPDATE_GOLDEN=1 cargo nextest run -p terraform-provider-roadstead reference` rewrites the files.
+//! `EXPECTORATE=overwrite cargo nextest run -p terraform-provider-roadstead reference` rewrites the files.
 
 use std::fmt::Write;
 use std::path::{Path, PathBuf};
@@ -16,7 +16,7 @@ const INTRODUCTION: &str = "\
 # Terraform reference
 
 <!-- Generated from the schemas in terraform/provider/src. To update this file, run:
-     UPDATE_GOLDEN=1 cargo nextest run -p terraform-provider-roadstead reference -->
+     EXPECTORATE=overwrite cargo nextest run -p terraform-provider-roadstead reference -->
 
 The provider's source address is `HOST/roadstead/roadstead`, where `HOST` is the address of your fleet's manager. \
 Nested objects are attributes and not blocks, \
@@ -159,31 +159,15 @@ fn the_reference_pages_are_current() {
     ];
     pages.extend(types.iter().map(|one| (one.page(), one.render())));
 
+    for (name, text) in &pages {
+        expectorate::assert_contents(repository().join(name), text);
+    }
+
     let docs = repository().join("terraform/docs");
-    if std::env::var_os("UPDATE_GOLDEN").is_some() {
-        if docs.exists() {
-            std::fs::remove_dir_all(&docs).unwrap();
-        }
-        for (name, text) in &pages {
-            let file = repository().join(name);
-            std::fs::create_dir_all(file.parent().unwrap()).unwrap();
-            std::fs::write(file, text).unwrap();
-        }
-    }
-
-    for (name, expected) in &pages {
-        let actual = std::fs::read_to_string(repository().join(name)).unwrap_or_default();
-        assert!(actual == *expected, "{name} is out of date; run this test with UPDATE_GOLDEN=1");
-    }
-
     let directories = ["resources", "ephemeral-resources", "data-sources"];
     let count: usize =
         directories.iter().map(|name| std::fs::read_dir(docs.join(name)).unwrap().count()).sum();
-    assert_eq!(
-        count,
-        types.len(),
-        "terraform/docs has a page of a removed type; run this test with UPDATE_GOLDEN=1"
-    );
+    assert_eq!(count, types.len(), "terraform/docs has a page of a removed type; delete that page");
 }
 
 /// A new argument of these resources must reach the users of the module too.

@@ -71,13 +71,7 @@ pub fn metrics_match_the_alerts_and_the_reference(fleet: &mut ProductionFleet) -
         format!("| `{name}` | {kind} | {} | {help} |\n", roles.join(", "))
     });
     let reference = REFERENCE_HEADER.to_owned() + &rows.collect::<String>();
-    if std::env::var_os("UPDATE_GOLDEN").is_some() {
-        fs::write(Path::new(REPOSITORY).join("docs/reference/metrics.md"), &reference)?;
-    }
-    ensure!(
-        read("docs/reference/metrics.md")? == reference,
-        "the metrics changed; run again with UPDATE_GOLDEN=1"
-    );
+    expectorate::assert_contents(Path::new(REPOSITORY).join("docs/reference/metrics.md"), &reference);
 
     let status = lab.run("roadstead fleet status")?;
     ensure!(

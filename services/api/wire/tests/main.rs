@@ -1,10 +1,8 @@
 //! Golden tests of the API surface that clients see: the served resources, their OpenAPI description and the
 //! columns of `kubectl get`. The lines in the golden files also hold for upstream.
 //!
-//! `UPDATE_GOLDEN=1 cargo nextest run -p api-wire --test main` rewrites the files. Their diff shows the
+//! `EXPECTORATE=overwrite cargo nextest run -p api-wire --test main` rewrites the files. Their diff shows the
 //! change that clients will see.
-
-use std::path::Path;
 
 use api_kinds::{EmulationVersion, ResourceInfo, discovery, kinds};
 use api_wire::table;
@@ -49,7 +47,7 @@ fn served_resources_match_golden_file() {
         }
     }
 
-    assert_matches_golden_file("served.txt", &actual);
+    expectorate::assert_contents("tests/golden/served.txt", &actual);
 }
 
 #[test]
@@ -67,7 +65,7 @@ fn openapi_matches_golden_file() {
         let methods = methods.filter(|method| *method != "parameters");
         actual += &format!("{url} {}\n", methods.collect::<Vec<_>>().join(","));
     }
-    assert_matches_golden_file("described.txt", &actual);
+    expectorate::assert_contents("tests/golden/described.txt", &actual);
 }
 
 /// Columns that only `-o wide` shows are in brackets.
@@ -81,21 +79,5 @@ fn table_columns_match_golden_file() {
         });
         actual += &format!("{} {}\n", info.gvr, columns.collect::<Vec<_>>().join(", "));
     }
-    assert_matches_golden_file("columns.txt", &actual);
-}
-
-fn assert_matches_golden_file(name: &str, actual: &str) {
-    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(name);
-    if std::env::var_os("UPDATE_GOLDEN").is_some() {
-        std::fs::write(&file, actual).expect("the golden file is writable");
-    }
-    let expected = std::fs::read_to_string(&file).unwrap_or_default();
-    if actual == expected {
-        return;
-    }
-    let (actual_lines, expected_lines): (Vec<&str>, Vec<&str>) =
-        (actual.lines().collect(), expected.lines().collect());
-    expected_lines.iter().filter(|line| !actual_lines.contains(line)).for_each(|line| eprintln!("- {line}"));
-    actual_lines.iter().filter(|line| !expected_lines.contains(line)).for_each(|line| eprintln!("+ {line}"));
-    panic!("{name} does not match; if the change is intended, run this test with UPDATE_GOLDEN=1");
+    expectorate::assert_contents("tests/golden/columns.txt", &actual);
 }

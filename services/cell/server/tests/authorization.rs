@@ -1,7 +1,7 @@
 //! Golden files of who may call a cell's gRPC services, a cloud provider's, and the services that a cell mounts on a
 //! cluster's port.
 //!
-//! Running the tests with `UPDATE_GOLDEN=1` regenerates the files. Reviewers should check their diffs.
+//! Running the tests with `EXPECTORATE=overwrite` regenerates the files. Reviewers should check their diffs.
 
 use base_ids::{CellId, ClusterId, FleetMemberId};
 use base_net::pki::{Ca, CertificateAndKey};

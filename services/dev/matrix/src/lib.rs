@@ -8,8 +8,6 @@
 mod client;
 pub mod grpc;
 
-use std::path::Path;
-
 pub use client::{Caller, TlsServer};
 
 /// The outcome of a request whose connection the server closed without a response.
@@ -58,7 +56,7 @@ impl Matrix {
     }
 
     /// Asserts that `legend` and the table are the contents of `file`, which is relative to the test's package.
-    /// With `UPDATE_GOLDEN=1`, writes the file instead.
+    /// With `EXPECTORATE=overwrite`, writes the file instead.
     ///
     /// The column widths, in characters, are fixed so that a new row does not change the others.
     #[track_caller]
@@ -72,19 +70,6 @@ impl Matrix {
             actual.push_str(line.trim_end());
             actual.push('\n');
         }
-        if std::env::var_os("UPDATE_GOLDEN").is_some() {
-            std::fs::create_dir_all(Path::new(file).parent().expect("the file has a directory")).unwrap();
-            std::fs::write(file, &actual).unwrap();
-        }
-        let expected = std::fs::read_to_string(file).unwrap_or_default();
-        for (label, text, other) in [("file", &expected, &actual), (" now", &actual, &expected)] {
-            for line in text.lines().filter(|line| other.lines().all(|candidate| candidate != *line)) {
-                eprintln!("{label}: {line}");
-            }
-        }
-        assert!(
-            actual == expected,
-            "{file} is out of date; if the change is intended, run this test with UPDATE_GOLDEN=1"
-        );
+        expectorate::assert_contents(file, &actual);
     }
 }

@@ -115,22 +115,6 @@ impl Transcript {
         self.entries.iter().filter_map(|entry| entry.line.strip_prefix("$ "))
     }
 
-    /// Returns the commands whose actual output differs from the expectation for `version`, each with both
-    /// outputs.
-    pub fn differences(&self, version: &str, actual: &[String]) -> Vec<String> {
-        let Some(index) = self.versions.iter().position(|candidate| candidate == version) else {
-            return Vec::new();
-        };
-        let commands = self.entries.iter().filter(|entry| entry.line.starts_with("$ "));
-        commands
-            .zip(actual)
-            .filter(|(entry, actual)| entry.outputs[index] != **actual)
-            .map(|(entry, actual)| {
-                format!("{}\nexpected:\n{}actual:\n{actual}", entry.line, entry.outputs[index])
-            })
-            .collect()
-    }
-
     /// Stores `actual` as the expected output for `version`.
     pub fn record(&mut self, version: &str, actual: &[String]) {
         let Some(index) = self.versions.iter().position(|candidate| candidate == version) else { return };
@@ -289,9 +273,9 @@ $ third
     #[test]
     fn each_version_has_its_own_output() {
         let outputs_b = outputs(["same\n\n[exit 1]\n", "other\n", ""]);
-        assert_eq!(script().differences("b", &outputs_b), [""; 0]);
-        assert_eq!(script().differences("a", &outputs_b), ["$ second\nexpected:\none\nactual:\nother\n"]);
         let mut script = script();
+        script.record("b", &outputs_b);
+        assert_eq!(script.to_string(), SCRIPT);
         script.record("a", &outputs_b);
         assert!(script.to_string().contains("$ second\n[a b]\nother\n[c]\none\n"), "{script}");
         script.record("c", &outputs_b);

@@ -1,8 +1,8 @@
 //! Checks that the gRPC messages of every supported data format still decode to the same values.
 //!
 //! `tests/fixtures/formats/N/grpc.txt` has one line per method, enum value and field. A field's line holds an encoded
-//! message in which only that field is set. `UPDATE_GOLDEN=1` appends the lines that the newest format lacks, and
-//! never changes an existing line.
+//! message in which only that field is set. `EXPECTORATE=overwrite` appends the lines that the newest format lacks,
+//! and never changes an existing line.
 
 use std::collections::{BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
@@ -129,12 +129,8 @@ fn samples_of_all_formats_decode() {
         let missing: Vec<&String> =
             current.iter().filter(|line| !samples.lines().any(|sample| sample == *line)).collect();
         if Some(format) == formats.last() && !missing.is_empty() {
-            assert!(
-                std::env::var_os("UPDATE_GOLDEN").is_some(),
-                "run with UPDATE_GOLDEN=1 to add {missing:#?}"
-            );
             samples.extend(missing.iter().map(|line| format!("{line}\n")));
-            std::fs::write(&path, samples).unwrap();
+            expectorate::assert_contents(&path, &samples);
         }
     }
 }

@@ -1,8 +1,8 @@
 //! Checks that the messages between replicas keep their encoding, because cells of two versions exchange them during an
 //! upgrade.
 //!
-//! `tests/fixtures/formats/N/raft.txt` has one line per sample, with its name and its bytes. `UPDATE_GOLDEN=1` appends
-//! the samples that the newest format lacks, and never changes an existing line.
+//! `tests/fixtures/formats/N/raft.txt` has one line per sample, with its name and its bytes.
+//! `EXPECTORATE=overwrite` appends the samples that the newest format lacks, and never changes an existing line.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -161,12 +161,8 @@ fn samples_of_all_formats_keep_their_bytes() {
         let missing: Vec<&String> =
             current.iter().filter(|line| !samples.lines().any(|other| other == *line)).collect();
         if Some(format) == formats.last() && !missing.is_empty() {
-            assert!(
-                std::env::var_os("UPDATE_GOLDEN").is_some(),
-                "run with UPDATE_GOLDEN=1 to add {missing:#?}"
-            );
             samples.extend(missing.iter().map(|line| format!("{line}\n")));
-            std::fs::write(&path, samples).unwrap();
+            expectorate::assert_contents(&path, &samples);
         }
     }
 }

@@ -1,6 +1,6 @@
 //! A golden file of the API server's authorization: representative routes × every kind of caller.
 //!
-//! Running the test with `UPDATE_GOLDEN=1` regenerates the file. Reviewers should check its diff.
+//! Running the test with `EXPECTORATE=overwrite` regenerates the file. Reviewers should check its diff.
 //!
 //! Not here: the tunnel and history, which the cell mounts and tests.
 

@@ -1,6 +1,6 @@
 //! A golden file of what the gateway routes and refuses: the first bytes of a connection × their source.
 //!
-//! Running the test with `UPDATE_GOLDEN=1` regenerates the file. Reviewers should check its diff.
+//! Running the test with `EXPECTORATE=overwrite` regenerates the file. Reviewers should check its diff.
 
 use std::collections::HashMap;
 use std::net::IpAddr;

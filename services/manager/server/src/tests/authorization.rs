@@ -1,6 +1,6 @@
 //! A golden file of the isolation between organizations: every route of the router × every kind of caller.
 //!
-//! `UPDATE_GOLDEN=1 cargo nextest run -p manager-server authorization` regenerates the file. Reviewers should
+//! `EXPECTORATE=overwrite cargo nextest run -p manager-server authorization` regenerates the file. Reviewers should
 //! check its diff.
 
 use axum::http::Method;

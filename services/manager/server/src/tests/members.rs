@@ -170,7 +170,7 @@ fn sqlite(dir: &TempDir, name: &str) -> DatabaseUrl {
     DatabaseUrl::Sqlite(dir.path().join(name))
 }
 
-/// A golden file of who may call the manager's gRPC methods. `UPDATE_GOLDEN=1` regenerates it.
+/// A golden file of who may call the manager's gRPC methods. `EXPECTORATE=overwrite` regenerates it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn authorization_of_every_method_and_every_caller() {
     let dir = tempfile::tempdir().unwrap();

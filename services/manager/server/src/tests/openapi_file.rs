@@ -1,7 +1,7 @@
 //! Compares the served OpenAPI document with `docs/reference/openapi.json`, from which the console's API
 //! types are generated.
 //!
-//! `UPDATE_GOLDEN=1 cargo nextest run -p manager-server openapi_file` regenerates the file.
+//! `EXPECTORATE=overwrite cargo nextest run -p manager-server openapi_file` regenerates the file.
 
 use std::path::Path;
 
@@ -16,11 +16,5 @@ fn committed_document_matches_the_served_one() {
     document.sort_all_objects();
     let served = format!("{document:#}\n");
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../..").join(FILE);
-    if std::env::var_os("UPDATE_GOLDEN").is_some() {
-        std::fs::write(&file, &served).unwrap();
-    }
-    assert!(
-        std::fs::read_to_string(&file).unwrap() == served,
-        "{FILE} is out of date; if the change is intended, run this test with UPDATE_GOLDEN=1"
-    );
+    expectorate::assert_contents(file, &served);
 }

@@ -1,6 +1,6 @@
 //! A golden file of who may use the kubelet's port: every route of the router × every kind of caller.
 //!
-//! Running the test with `UPDATE_GOLDEN=1` regenerates the file. Reviewers should check its diff.
+//! Running the test with `EXPECTORATE=overwrite` regenerates the file. Reviewers should check its diff.
 
 use dev_matrix::{Matrix, TLS_REFUSED};
 

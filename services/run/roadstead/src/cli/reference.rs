@@ -1,6 +1,6 @@
 //! Checks the help of every command, and generates `docs/reference/cli.md` from it.
 //!
-//! `UPDATE_GOLDEN=1 cargo nextest run -p roadstead reference` rewrites the file. The page is built from the
+//! `EXPECTORATE=overwrite cargo nextest run -p roadstead reference` rewrites the file. The page is built from the
 //! definitions and not from clap's help output, which depends on the terminal's width and the environment.
 
 use std::fmt::Write;
@@ -17,7 +17,7 @@ const INTRODUCTION: &str = "\
 # Command-line reference
 
 <!-- Generated from services/run/roadstead/src/cli. To update this file, run:
-     UPDATE_GOLDEN=1 cargo nextest run -p roadstead reference -->
+     EXPECTORATE=overwrite cargo nextest run -p roadstead reference -->
 
 [Use the command line](../guides/cli.md) has the first steps and the conventions. `roadstead COMMAND --help` prints the same information as this page. A `TIME` is a whole number with the unit `s`, `m`, `h` or `d`.
 ";
@@ -53,12 +53,7 @@ fn every_command_and_argument_has_help() {
 #[test]
 fn the_reference_page_is_current() {
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../..").join(FILE);
-    let expected = render();
-    if std::env::var_os("UPDATE_GOLDEN").is_some() {
-        std::fs::write(&file, &expected).unwrap();
-    }
-    let actual = std::fs::read_to_string(&file).unwrap_or_default();
-    assert!(actual == expected, "{FILE} is out of date; run this test with UPDATE_GOLDEN=1");
+    expectorate::assert_contents(file, &render());
 }
 
 /// Returns all visible commands with their full names, such as `roadstead cluster create`, in help order.
