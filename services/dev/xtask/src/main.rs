@@ -2,7 +2,6 @@
 //!
 //! Not here: any code that ships.
 
-mod audit;
 mod ceph;
 mod changed;
 mod clients;
@@ -21,7 +20,6 @@ mod features;
 mod image;
 mod kubectl;
 mod layers;
-mod licenses;
 mod lint;
 mod machine;
 mod nextest;
@@ -71,7 +69,7 @@ enum XtaskCommand {
     PrepareNodes,
     /// Build and run the tests that need no privilege and no other server. Flags add the others
     Test(test_run::TestOptions),
-    /// Run the static checks: dependency rules, licenses, formatting, clippy and rustdoc
+    /// Run the static checks: dependency rules, licenses, formatters, linters and rustdoc
     Lint,
     /// Run upstream's conformance and end-to-end tests, and compare our API server with upstream's
     // The script defines the arguments, so it also prints the help.
@@ -119,8 +117,6 @@ enum XtaskCommand {
     Clients,
     /// Check that dependencies between planes go in the allowed direction
     Layers,
-    /// Check that every dependency has an accepted license
-    Licenses,
     /// Check the dependencies against the RustSec advisory database. Needs access to github.com
     Audit {
         /// Extra arguments for `cargo deny check`, such as --disable-fetch
@@ -169,7 +165,7 @@ fn execute(task: XtaskCommand) -> Result<()> {
             Ok(())
         }
         XtaskCommand::Test(options) => test_run::run_tests(&options),
-        XtaskCommand::Lint => lint::check(),
+        XtaskCommand::Lint => lint::check(&root()?, &target_dir()?),
         XtaskCommand::Conformance { arguments } => {
             packages::install_for_nodes()?;
             let target = target_dir()?;
@@ -206,8 +202,7 @@ fn execute(task: XtaskCommand) -> Result<()> {
         }
         XtaskCommand::Clients => clients::build(&root()?, &target_dir()?, &dist::output_dir(&target_dir()?)),
         XtaskCommand::Layers => layers::check(),
-        XtaskCommand::Licenses => licenses::check(),
-        XtaskCommand::Audit { arguments } => audit::check(&target_dir()?, &arguments),
+        XtaskCommand::Audit { arguments } => lint::audit(&root()?, &target_dir()?, &arguments),
         XtaskCommand::Packages => {
             nextest::install(&target_dir()?)?;
             packages::install_for_tests()?;
