@@ -386,7 +386,7 @@ fn cluster_lifecycle(fleet: &TestFleet) -> Result<()> {
     );
     ann.run("cluster get demo")?.fails(3, "no such cluster")?;
     ensure!(ann.run(&format!("cluster get {id}"))?.ok()?.contains("renamed"));
-    let yaml: Value = serde_yaml::from_str(&ann.run("cluster get renamed -o yaml")?.ok()?)?;
+    let yaml: Value = base_yaml::from_str(&ann.run("cluster get renamed -o yaml")?.ok()?)?;
     ensure!(yaml == ann.run("cluster get renamed -o json")?.json()?, "{yaml}");
     runtime.block_on(api.get("/api/v1/namespaces/default"))?;
     ann.run("cluster update renamed")?.fails(2, "--name")?;

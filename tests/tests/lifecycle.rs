@@ -259,9 +259,9 @@ fn deleted_cluster_is_purged_when_its_retention_period_ends() -> Result<()> {
     let mut fleet = TestFleet::start(FleetOptions::default())?;
     fleet.stop()?;
     let path = fleet.data().join("manager.yaml");
-    let mut config: Value = serde_yaml::from_str(&std::fs::read_to_string(&path)?)?;
+    let mut config: Value = base_yaml::from_str(&std::fs::read_to_string(&path)?)?;
     config["clusters"]["deletionRetention"] = json!("2s");
-    std::fs::write(&path, serde_yaml::to_string(&config)?)?;
+    std::fs::write(&path, base_yaml::to_string(&config)?)?;
     fleet.restart()?;
     let outcome = runtime()?.block_on(async {
         let client = fleet.client()?;

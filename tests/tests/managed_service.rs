@@ -300,12 +300,12 @@ impl TwoManagers {
     async fn start(fleet: &TestFleet) -> Result<TwoManagers> {
         let data = fleet.data();
         let address = free_port()?;
-        let mut config: Value = serde_yaml::from_str(&std::fs::read_to_string(data.join("manager.yaml"))?)?;
+        let mut config: Value = base_yaml::from_str(&std::fs::read_to_string(data.join("manager.yaml"))?)?;
         let changes = json!({"name": "second", "dataDir": data.join("second"), "keyFile": data.join("fleet.key"),
             "api": {"listen": address}, "fleet": {"listen": free_port()?}, "admin": {"listen": free_port()?}});
         fleet_model::merge_patch::apply(&mut config, &changes);
         std::fs::create_dir(data.join("second"))?;
-        std::fs::write(data.join("second.yaml"), serde_yaml::to_string(&config)?)?;
+        std::fs::write(data.join("second.yaml"), base_yaml::to_string(&config)?)?;
         let mut command = command_with_death_signal(fleet.binary(), Signal::SIGKILL);
         command.args(["manager", "run", "--config"]).arg(data.join("second.yaml"));
         let managers = TwoManagers {

@@ -60,7 +60,7 @@ impl CopyLab {
 
     /// Writes the file of a member of `fleet`. A cell gets new ports.
     pub(super) fn configure_member(&self, fleet: &str, role: &str, name: &str) -> Result<()> {
-        let manager: Value = serde_yaml::from_slice(&fs::read(self.path(&format!("{fleet}.yaml")))?)?;
+        let manager: Value = base_yaml::from_slice(&fs::read(self.path(&format!("{fleet}.yaml")))?)?;
         let mut config = match role {
             "gateway" => json!({"listen": manager["clusters"]["gatewayAddresses"]}),
             "provider" => json!({"rpc": {"listen": free_port()?}}),
@@ -78,7 +78,7 @@ impl CopyLab {
     }
 
     fn write_config(&self, name: &str, config: &Value) -> Result<()> {
-        Ok(fs::write(self.path(&format!("{name}.yaml")), serde_yaml::to_string(config)?)?)
+        Ok(fs::write(self.path(&format!("{name}.yaml")), base_yaml::to_string(config)?)?)
     }
 
     /// Starts the manager of an initialized fleet, a gateway, and `cells`, each in a zone of its own.

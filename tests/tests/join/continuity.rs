@@ -160,7 +160,7 @@ pub fn end(agent: &mut AgentProcess, signal: Signal) -> Result<()> {
 /// The port is one of the settings that a running dataplane cannot change.
 fn set_kubelet_port(machine: &TestMachine, port: u16) -> Result<()> {
     let file = machine.dir_path("data/node.yaml");
-    let mut config: serde_json::Value = serde_yaml::from_str(&std::fs::read_to_string(&file)?)?;
+    let mut config: serde_json::Value = base_yaml::from_str(&std::fs::read_to_string(&file)?)?;
     config["kubeletPort"] = json!(port);
     Ok(std::fs::write(file, config.to_string())?)
 }

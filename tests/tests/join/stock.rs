@@ -11,12 +11,12 @@ use crate::join::{AgentProcess, JoinCommand, WAIT_TIMEOUT};
 pub fn kubeadm_config_is_published(fleet: &TestFleet, machine: &TestMachine) -> Result<()> {
     let printed = fleet.roadstead(&["cluster", "join-command", "demo", "--kubeadm"])?;
     let command = JoinCommand { args: printed.split_whitespace().map(str::to_owned).collect() };
-    let mut config: Value = serde_yaml::from_str(&std::fs::read_to_string(fleet.demo_kubeconfig())?)?;
+    let mut config: Value = base_yaml::from_str(&std::fs::read_to_string(fleet.demo_kubeconfig())?)?;
     config["users"][0]["user"] = json!({"token": command.value("--token")?});
     std::fs::write(machine.dir_path("token.conf"), config.to_string())?;
     let with_token = Kubectl::new(&machine.dir_path("token.conf"));
     let read = |kubectl: &Kubectl, map: &str, key: &str| -> Result<Value> {
-        Ok(serde_yaml::from_str(&kubectl.ok(&format!("get configmap {map} -o jsonpath={{.data.{key}}}"))?)?)
+        Ok(base_yaml::from_str(&kubectl.ok(&format!("get configmap {map} -o jsonpath={{.data.{key}}}"))?)?)
     };
     let cluster = read(&with_token, "-n kube-system kubeadm-config", "ClusterConfiguration")?;
     ensure!(cluster["networking"]["serviceSubnet"] == "10.96.0.0/16", "{cluster}");

@@ -25,7 +25,7 @@ fn token_is_verified_scoped_and_revocable() -> Result<()> {
 
     let command = JoinCommand::print(&fleet)?;
     let token = command.value("--token")?;
-    let mut config: Value = serde_yaml::from_str(&std::fs::read_to_string(fleet.demo_kubeconfig())?)?;
+    let mut config: Value = base_yaml::from_str(&std::fs::read_to_string(fleet.demo_kubeconfig())?)?;
     config["users"][0]["user"] = json!({"token": token});
     let file = fleet.data().join("token.conf");
     std::fs::write(&file, config.to_string())?;

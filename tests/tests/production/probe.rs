@@ -44,7 +44,7 @@ impl ClusterClient {
     pub fn new(kubeconfig: &str) -> Result<ClusterClient> {
         base_net::tls::install_crypto_provider();
         ensure!(!kubeconfig.contains("tls-server-name"), "the kubeconfig needs tls-server-name");
-        let yaml: Value = serde_yaml::from_str(kubeconfig)?;
+        let yaml: Value = base_yaml::from_str(kubeconfig)?;
         let field = |pointer: &str| yaml.pointer(pointer).and_then(Value::as_str).context(pointer.to_owned());
         let pem = |pointer| anyhow::Ok(base64::engine::general_purpose::STANDARD.decode(field(pointer)?)?);
         let identity = [pem("/users/0/user/client-certificate-data")?, pem("/users/0/user/client-key-data")?];

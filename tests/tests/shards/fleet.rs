@@ -128,7 +128,7 @@ impl ShardedFleet {
             "mail": {"from": "fleet@example.com", "url": fleet.smtp.url()},
             "signUp": true,
         });
-        fs::write(fleet.path("manager.yaml"), serde_yaml::to_string(&config)?)?;
+        fs::write(fleet.path("manager.yaml"), base_yaml::to_string(&config)?)?;
 
         let started = async {
             fleet.run("fleet init --config manager.yaml")?;
@@ -198,7 +198,7 @@ impl ShardedFleet {
         for setting in ["name", "host", "dataDir"] {
             config[setting] = name.into();
         }
-        fs::write(self.path(&format!("{name}.yaml")), serde_yaml::to_string(&config)?)?;
+        fs::write(self.path(&format!("{name}.yaml")), base_yaml::to_string(&config)?)?;
 
         let printed = self.run(&format!("fleet token create --role {role} {token_options}"))?;
         let join = printed.trim().trim_start_matches("roadstead ").trim_end_matches(" --install");

@@ -219,6 +219,8 @@ mod tests {
             ("{", "yaml: line 1: did not find expected node content"),
             ("a: b: c", "yaml: mapping values are not allowed in this context"),
             ("a: 1\nb: @x", "yaml: line 2: found character that cannot start any token"),
+            ("a: 1\nb\nc: 1", "yaml: line 3: could not find expected ':'"),
+            ("a:\n  - b\n  c: d", "yaml: line 2: did not find expected '-' indicator"),
             ("%YAML 1.2\n---\na: b", "yaml: found incompatible YAML document"),
             ("a: *x", "yaml: unknown anchor 'x' referenced"),
             ("a: &x [*x]", "yaml: anchor 'x' value contains itself"),

@@ -113,7 +113,7 @@ pub fn print_fields(fields: &[(&str, String)]) -> Result<()> {
 /// Prints YAML if `output` asks for it, and otherwise JSON.
 pub fn print_document(output: OutputFormat, document: &impl Serialize) -> Result<()> {
     if output == OutputFormat::Yaml {
-        // Many programs read YAML 1.1, so a label such as `on` or `1_000` needs quotes that `serde_yaml` omits.
+        // Many programs read YAML 1.1, so a label such as `on` or `1_000` needs quotes.
         return Ok(print_raw(&api_wire::yaml::from_json(&serde_json::to_value(document)?))?);
     }
     Ok(print_line(&serde_json::to_string_pretty(document)?)?)

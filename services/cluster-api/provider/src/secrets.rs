@@ -177,7 +177,7 @@ pub fn renewal_time(now: Timestamp, expires_at: Timestamp) -> Timestamp {
 
 /// Returns the CA certificates in a kubeconfig from the fleet, as PEM.
 pub(crate) fn ca_bundle_of(kubeconfig: &str) -> Option<String> {
-    let document: serde_yaml::Value = serde_yaml::from_str(kubeconfig).ok()?;
+    let document: serde_json::Value = base_yaml::from_str(kubeconfig).ok()?;
     let encoded = document["clusters"][0]["cluster"]["certificate-authority-data"].as_str()?;
     String::from_utf8(STANDARD.decode(encoded).ok()?).ok()
 }

@@ -13,7 +13,6 @@ use client_rest::ManagerClient;
 use dev_testkit::{ApiClient, Kubeconfig, TestFleet};
 use nix::sys::signal::Signal;
 use reqwest::Method;
-use serde::Deserialize;
 use serde_json::{Value, json};
 
 /// The organization that owns the clusters of the tests.
@@ -40,8 +39,9 @@ pub async fn eventually<T>(mut check: impl AsyncFnMut() -> Result<T>) -> Result<
 }
 
 pub fn parse_documents(text: &str) -> Result<Vec<Value>> {
-    let documents = serde_yaml::Deserializer::from_str(text).map(Value::deserialize);
-    Ok(documents.collect::<Result<Vec<_>, _>>()?.into_iter().filter(Value::is_object).collect())
+    let options = serde_saphyr::options! { strict_booleans: true };
+    let documents: Vec<Value> = serde_saphyr::from_str_multiple_with_options(text, options)?;
+    Ok(documents.into_iter().filter(Value::is_object).collect())
 }
 
 /// Returns the objects of a shipped manifest. Like clusterctl, it substitutes variables and fails if one is missing.
@@ -263,7 +263,7 @@ pub async fn start_controller(fleet: &TestFleet, server: &str, option: &str) -> 
         .api
         .create(&objects.path("ServiceAccount", "roadstead-control-plane/token"), &request)
         .await?;
-    let mut kubeconfig: Value = serde_yaml::from_str(&fs::read_to_string(fleet.demo_kubeconfig())?)?;
+    let mut kubeconfig: Value = base_yaml::from_str(&fs::read_to_string(fleet.demo_kubeconfig())?)?;
     kubeconfig["users"][0]["user"] = json!({"token": issued["status"]["token"]});
     let path = fleet.data().join("controller.kubeconfig");
     fs::write(&path, kubeconfig.to_string())?;

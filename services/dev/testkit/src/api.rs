@@ -27,7 +27,7 @@ impl Kubeconfig {
     }
 
     pub fn parse(text: &str) -> Result<Kubeconfig> {
-        let yaml: Value = serde_yaml::from_str(text)?;
+        let yaml: Value = base_yaml::from_str(text)?;
         let field = |pointer: &str| {
             yaml.pointer(pointer)
                 .and_then(Value::as_str)

@@ -27,15 +27,15 @@ impl CellFiles {
 
     /// Returns the listen address in a section of the configuration: `rpc` or `api`.
     pub fn address(&self, section: &str) -> Result<SocketAddr> {
-        let config: serde_yaml::Value = serde_yaml::from_slice(&fs::read(self.config_path())?)?;
+        let config: Value = base_yaml::from_slice(&fs::read(self.config_path())?)?;
         Ok(config[section]["listen"].as_str().with_context(|| format!("no {section}.listen"))?.parse()?)
     }
 
     /// Sets `capacity.connections` of a stopped cell.
     pub fn set_max_connections(&self, connections: usize) -> Result<()> {
-        let mut config: serde_yaml::Value = serde_yaml::from_slice(&fs::read(self.config_path())?)?;
+        let mut config: Value = base_yaml::from_slice(&fs::read(self.config_path())?)?;
         config["capacity"]["connections"] = connections.into();
-        Ok(fs::write(self.config_path(), serde_yaml::to_string(&config)?)?)
+        Ok(fs::write(self.config_path(), base_yaml::to_string(&config)?)?)
     }
 
     /// Returns a text field of the member's record, such as `id`, `certificate_pem` or `ca_bundle_pem`.

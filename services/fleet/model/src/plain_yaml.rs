@@ -1,7 +1,6 @@
 //! Reads a tenant's YAML text into a type whose scalars are strings, at a cost that is linear in the text.
 //!
-//! `serde_yaml` cannot be used for such input: its time grows with the nesting times the length, and it expands
-//! aliases. Neither can be checked beforehand without parsing.
+//! `base-yaml` cannot be used for such input, because it expands aliases.
 //!
 //! Not here: Kubernetes objects (`api-wire`).
 

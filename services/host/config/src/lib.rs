@@ -21,7 +21,7 @@ use fleet_model::HostPort;
 use fleet_model::fleet::FleetRole;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use serde_yaml::Value;
+use serde_json::Value;
 
 pub use host_installer::{default_data_dir, default_path};
 pub use manager::{BackupSection, ClientsSection, DatabaseSection, MailSection, ManagerFile};
@@ -126,21 +126,20 @@ fn read<T: DeserializeOwned>(path: &Path) -> Result<(T, PathBuf)> {
 
 /// Parses the contents of a file. An error starts with `FILE:LINE`.
 fn parse<T: DeserializeOwned>(text: &str, path: &Path) -> Result<T, CliError> {
-    serde_yaml::from_str(text).map_err(|error| {
-        let line = error.location().map(|location| format!(":{}", location.line())).unwrap_or_default();
-        let message = error.to_string();
-        let message = message.rsplit_once(" at line ").map_or(message.as_str(), |(message, _)| message);
-        let message = describe_unknown_key(message).unwrap_or_else(|| message.to_owned());
+    base_yaml::from_str(text).map_err(|error| {
+        let line = error.line.map(|line| format!(":{line}")).unwrap_or_default();
+        let message = describe_unknown_key(&error.message).unwrap_or(error.message);
         CliError::Usage(format!("{}{line}: {message}", path.display()))
     })
 }
 
 /// Rewrites serde's message about an unknown field, with a suggestion if a known key is similar.
 fn describe_unknown_key(message: &str) -> Option<String> {
-    let (section, rest) = message.split_once("unknown field ")?;
-    let mut quoted = rest.split('`').skip(1).step_by(2);
-    let unknown = quoted.next()?;
-    let known: Vec<&str> = quoted.collect();
+    let (path, rest) = message.split_once(": unknown field `")?;
+    let (unknown, known) = rest.split_once("`, expected one of ")?;
+    let known: Vec<&str> = known.split(", ").collect();
+    let section =
+        path.strip_suffix(unknown)?.strip_suffix('.').map(|name| format!("{name}: ")).unwrap_or_default();
     Some(match similar_key(unknown, &known) {
         Some(key) => format!("{section}unknown key `{unknown}`; did you mean `{key}`?"),
         None => format!("{section}unknown key `{unknown}`; the keys here are {}", known.join(", ")),
@@ -158,17 +157,17 @@ fn similar_key<'a>(unknown: &str, known: &[&'a str]) -> Option<&'a str> {
 pub fn to_yaml(file: &impl Serialize) -> Result<String> {
     fn remove_unset(value: &mut Value) {
         match value {
-            Value::Mapping(entries) => entries.retain(|_, entry| {
+            Value::Object(entries) => entries.retain(|_, entry| {
                 remove_unset(entry);
-                !entry.is_null() && entry.as_mapping().is_none_or(|section| !section.is_empty())
+                !entry.is_null() && entry.as_object().is_none_or(|section| !section.is_empty())
             }),
-            Value::Sequence(items) => items.iter_mut().for_each(remove_unset),
+            Value::Array(items) => items.iter_mut().for_each(remove_unset),
             _ => {}
         }
     }
-    let mut value = serde_yaml::to_value(file)?;
+    let mut value = serde_json::to_value(file)?;
     remove_unset(&mut value);
-    Ok(serde_yaml::to_string(&value)?)
+    Ok(base_yaml::to_string(&value)?)
 }
 
 /// Makes each path that is set start at `directory`, unless it is absolute.

@@ -235,8 +235,7 @@ fn read_credentials(file: Option<&Path>) -> Result<BTreeMap<String, String>> {
     let Some(file) = file else { return Ok(BTreeMap::new()) };
     let text = std::fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))?;
     // Drop the parser's message, which may quote a secret.
-    serde_yaml::from_str(&text)
-        .map_err(|_| anyhow!("{} must have one `NAME: VALUE` per line", file.display()))
+    base_yaml::from_str(&text).map_err(|_| anyhow!("{} must have one `NAME: VALUE` per line", file.display()))
 }
 
 impl ManagerFile {

@@ -47,7 +47,7 @@ fn examples_show_every_setting() {
         };
         let text = text.lines().map(enable).collect::<Vec<_>>().join("\n");
         let file: T = parse(&text, &example(role)).unwrap();
-        let all_keys = serde_yaml::to_string(&file).unwrap();
+        let all_keys = base_yaml::to_string(&file).unwrap();
         let unset: Vec<&str> =
             all_keys.lines().filter(|line| line.ends_with(": null") || line.ends_with(": []")).collect();
         assert!(unset.is_empty(), "{role}.yaml does not show {unset:?}");

@@ -402,7 +402,7 @@ const KUBECONFIG_MIN_VALIDITY: Duration = Duration::from_secs(7 * 24 * 3600);
 /// Returns true if `kubeconfig` points to this cluster at `server`, and its certificate is not about to
 /// expire.
 fn is_current(kubeconfig: &str, server: SocketAddr, server_name: &str) -> bool {
-    let Ok(parsed) = serde_yaml::from_str::<serde_yaml::Value>(kubeconfig) else { return false };
+    let Ok(parsed) = base_yaml::from_str::<serde_json::Value>(kubeconfig) else { return false };
     let cluster = &parsed["clusters"][0]["cluster"];
     let certificate = parsed["users"][0]["user"]["client-certificate-data"].as_str().unwrap_or_default();
     let remaining = STANDARD

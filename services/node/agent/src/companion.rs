@@ -177,7 +177,7 @@ impl KubeletCredentials {
             })
         };
         let missing = |subject| AgentError::Kubeconfig { path: path.to_owned(), subject };
-        let file: Value = serde_yaml::from_str(&read(path)?).map_err(|_| missing("YAML"))?;
+        let file: Value = base_yaml::from_str(&read(path)?).map_err(|_| missing("YAML"))?;
 
         let entry = |kind: &'static str, name: &Value| {
             let mut entries = file[format!("{kind}s")].as_array().into_iter().flatten();

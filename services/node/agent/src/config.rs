@@ -252,12 +252,12 @@ impl NodeConfig {
             path: path.to_path_buf(),
             cause,
         })?;
-        serde_yaml::from_str(&text).map_err(|cause| AgentError::Config { path: path.to_path_buf(), cause })
+        base_yaml::from_str(&text).map_err(|cause| AgentError::Config { path: path.to_path_buf(), cause })
     }
 
     /// Writes the file with mode 0600, because it may contain a token.
     pub fn write(&self, path: &Path) -> Result<(), AgentError> {
-        let text = serde_yaml::to_string(self)
+        let text = base_yaml::to_string(self)
             .map_err(|cause| AgentError::Config { path: path.to_path_buf(), cause })?;
         write_private(path, &text).map_err(|cause| AgentError::File {
             subject: "node configuration",
@@ -304,7 +304,7 @@ pub enum AgentError {
     Config {
         path: PathBuf,
         #[source]
-        cause: serde_yaml::Error,
+        cause: base_yaml::YamlError,
     },
     #[error("the agent has failed after a rollback: {reason}")]
     Supervised { reason: String },

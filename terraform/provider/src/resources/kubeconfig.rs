@@ -150,7 +150,7 @@ pub(crate) async fn issue(ctx: &RequestContext, config: &AttributeMap) -> Result
 }
 
 fn parse_kubeconfig(yaml: &str) -> Option<AttributeMap> {
-    let parsed: Json = serde_yaml::from_str(yaml).ok()?;
+    let parsed: Json = base_yaml::from_str(yaml).ok()?;
     let text = |pointer: &str| parsed.pointer(pointer).and_then(Json::as_str);
     let pem = |pointer: &str| String::from_utf8(STANDARD.decode(text(pointer)?).ok()?).ok();
     let certificate = pem("/users/0/user/client-certificate-data")?;

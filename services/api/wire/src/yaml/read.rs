@@ -6,7 +6,7 @@
 use std::borrow::Cow;
 use std::collections::HashMap;
 
-use granit_parser::{ErrorKind, Event, Options, Parser, ScalarStyle, Span, StrInput, Tag};
+use granit_parser::{ErrorKind, Event, Options, Parser, ScalarStyle, ScanError, Span, StrInput, Tag};
 use serde_json::{Map, Value};
 
 use super::scalar::YamlScalar;
@@ -23,11 +23,6 @@ const MAX_ANCHORED_NODES: usize = 400_000;
 const MAX_MERGED_MEMBERS: usize = 400_000;
 /// Maximum number of duplicate keys reported.
 const MAX_DUPLICATE_KEYS: usize = 100;
-/// Maximum size of a body that is parsed again to get Go's error message. Larger bodies get our parser's
-/// message.
-const MAX_EXPLAINED_BYTES: usize = 16 * 1024;
-/// Maximum number of opening brackets in such a body. The second parser's time is their nesting times the length.
-const MAX_EXPLAINED_BRACKETS: usize = 64;
 /// Maximum number of plain dashes, as in `[-]` and `{-: a}`. Each one causes the text to be parsed again, and
 /// real documents have none.
 const MAX_DASHES: usize = 8;
@@ -156,10 +151,7 @@ impl<'a> YamlReader<'a> {
                 *self.dash = cause.marker().byte_offset();
                 Err(YamlError::Yaml(cause.info()))
             }
-            Some(Err(cause)) => {
-                let line = cause.marker().line();
-                Err(YamlError::Yaml(syntax_error_message(self.text, line, &cause.info())))
-            }
+            Some(Err(cause)) => Err(YamlError::Yaml(syntax_error_message(self.text, &cause))),
             None => Err(YamlError::Yaml("unexpected end of the document".to_owned())),
         }
     }
@@ -403,25 +395,51 @@ fn resolve_scalar(text: &str, style: ScalarStyle, tag: Option<&Tag>) -> Result<Y
     }
 }
 
-/// Returns the syntax error as worded by libyaml, from which Go's parser is derived. Falls back to our
-/// parser's `line` and `cause` if libyaml accepts the text.
-fn syntax_error_message(text: &str, line: usize, cause: &str) -> String {
+/// Returns the common syntax errors in the words of Go's parser, and the others in those of ours.
+fn syntax_error_message(text: &str, error: &ScanError) -> String {
     if longest_bracket_run(text) > MAX_DEPTH {
         return "exceeded max depth".to_owned();
     }
-    // libyaml takes quadratic time in open brackets and in tag directives.
-    if text.len() > MAX_EXPLAINED_BYTES
-        || text.matches(['[', '{']).count() > MAX_EXPLAINED_BRACKETS
-        || text.contains("%TAG")
-    {
-        return format!("line {line}: {cause}");
-    }
-    let result = <serde::de::IgnoredAny as serde::Deserialize<'_>>::deserialize(
-        serde_yaml::Deserializer::from_str(text),
-    );
-    match result {
-        Err(libyaml_error) => to_go_message(&libyaml_error.to_string()),
-        Ok(_) => format!("line {line}: {cause}"),
+
+    // Go omits the number of the first line, and counts from 0 for grammar errors.
+    let token_error = |line: usize, problem: &str| match line {
+        0 | 1 => problem.to_owned(),
+        _ => format!("line {line}: {problem}"),
+    };
+    let grammar_error = |line: usize, token: &str| match line {
+        0 | 1 => format!("did not find expected {token}"),
+        _ => format!("line {}: did not find expected {token}", line - 1),
+    };
+    let separator = |open: char| if open == '[' { "',' or ']'" } else { "',' or '}'" };
+
+    let line = error.marker().line();
+    match *error.kind() {
+        ErrorKind::UnclosedFlowCollection { open } => {
+            let lacks_node = text.trim_end().ends_with(['[', '{', ',', ':']);
+            grammar_error(text.lines().count() + 1, if lacks_node { "node content" } else { separator(open) })
+        }
+        ErrorKind::MismatchedFlowCollectionEnd { open, .. } => grammar_error(line, separator(open)),
+        ErrorKind::ExpectedFlowSequenceSeparator => grammar_error(line, separator('[')),
+        ErrorKind::ExpectedFlowMappingSeparator => grammar_error(line, separator('{')),
+        ErrorKind::ExpectedNodeContent
+        | ErrorKind::BlockEntryInFlowCollection
+        | ErrorKind::MisplacedFlowCollectionEnd => grammar_error(line, "node content"),
+        ErrorKind::ExpectedBlockMappingKey
+        | ErrorKind::InvalidTrailingSingleQuotedScalar
+        | ErrorKind::InvalidTrailingDoubleQuotedScalar => grammar_error(line, "key"),
+        ErrorKind::ExpectedBlockSequenceEntry => grammar_error(line, "'-' indicator"),
+        ErrorKind::UnexpectedCharacter { .. } | ErrorKind::TabInBlockIndentation => {
+            token_error(line, "found character that cannot start any token")
+        }
+        ErrorKind::TabInPlainScalar => {
+            token_error(line + 1, "found a tab character that violates indentation")
+        }
+        ErrorKind::UnclosedQuotedScalar => {
+            token_error(text.split('\n').count(), "found unexpected end of stream")
+        }
+        ErrorKind::UnknownQuotedScalarEscape => token_error(line, "found unknown escape character"),
+        ErrorKind::SimpleKeyExpected => token_error(line + 1, "could not find expected ':'"),
+        _ => token_error(line, &error.info()),
     }
 }
 
@@ -438,18 +456,4 @@ fn longest_bracket_run(yaml: &str) -> usize {
         max = max.max(run);
     }
     max
-}
-
-/// Converts libyaml's `did not find expected key at line 4 column 1, while parsing ...` to Go's `line 3: did
-/// not find expected key`. Go omits the line number for the first line, and counts from 0 for grammar errors.
-fn to_go_message(cause: &str) -> String {
-    let Some((problem, position)) = cause.split_once(" at line ") else { return cause.to_owned() };
-    let line: Option<usize> = position.split(' ').next().and_then(|line| line.parse().ok());
-    let is_grammar_error = ["node content", "',' or ", "key", "'-' indicator", "<"].iter().any(|token| {
-        problem.strip_prefix("did not find expected ").is_some_and(|rest| rest.starts_with(token))
-    });
-    match line {
-        None | Some(0 | 1) => problem.to_owned(),
-        Some(line) => format!("line {}: {problem}", line - usize::from(is_grammar_error)),
-    }
 }

@@ -57,7 +57,7 @@ pub struct SettingsPatchArgs {
 fn parse_setting(text: &str) -> Result<Value, String> {
     let (path, value) = text.split_once('=').ok_or("must have the form NAME=VALUE")?;
     let value: Value =
-        serde_yaml::from_str(value).map_err(|error| format!("the value is not YAML: {error}"))?;
+        base_yaml::from_str(value).map_err(|error| format!("the value is not YAML: {error}"))?;
     Ok(path.rsplit('.').fold(value, |inner, name| serde_json::json!({name: inner})))
 }
 

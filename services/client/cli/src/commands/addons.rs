@@ -155,7 +155,7 @@ pub(super) async fn catalog(client: &ManagerClient, command: AddonCatalogCommand
         AddonCatalogCommand::Set { file, output_args } => {
             let text = std::fs::read_to_string(&file)
                 .with_context(|| format!("failed to read {}", file.display()))?;
-            let entry: AddonCatalogEntry = serde_yaml::from_str(&text)
+            let entry: AddonCatalogEntry = base_yaml::from_str(&text)
                 .with_context(|| format!("{} is not a catalog entry", file.display()))?;
             let stored = client.set_catalog_entry(&entry).await?;
             print_result(output_args.output, &stored, &format!("Saved catalog entry {}.", stored.name))

@@ -230,7 +230,7 @@ fn to_yaml(mut object: Value) -> Result<String> {
         return Ok(String::new());
     };
     metadata.retain(|field, _| !matches!(field.as_str(), "managedFields" | "resourceVersion" | "generation"));
-    Ok(serde_yaml::to_string(&object)?)
+    Ok(base_yaml::to_string(&object)?)
 }
 
 /// Returns the lines of all hunks of a unified diff.

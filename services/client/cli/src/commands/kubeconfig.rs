@@ -3,8 +3,7 @@
 //! The plug-in asks a manager every time, so signing out or losing a role affects the next command. It falls back to
 //! its last token only if no manager answers ([`token_cache`]).
 //!
-//! Kubeconfigs are read and written with `api_wire::yaml`, which follows YAML 1.1 as kubectl does. `serde_yaml` follows
-//! 1.2, and would drop the quotes of `"on"` or `"2026_01"`.
+//! Kubeconfigs are read and written with `api_wire::yaml`, which follows YAML 1.1 as kubectl does.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -369,7 +368,7 @@ mod tests {
         for new in [first, config("other", "kept"), config("shop", "new")] {
             text = merged(&text, &new, &[]).unwrap();
         }
-        let actual: Value = serde_yaml::from_str(&text).unwrap();
+        let actual: Value = base_yaml::from_str(&text).unwrap();
         let clusters = actual["clusters"].as_array().unwrap();
         let servers: Vec<&str> =
             clusters.iter().filter_map(|item| item["cluster"]["server"].as_str()).collect();

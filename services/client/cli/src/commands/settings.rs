@@ -79,7 +79,7 @@ pub(super) fn to_patch(args: SettingsPatchArgs) -> Result<Value> {
         Some(file) => {
             let text = std::fs::read_to_string(file)
                 .with_context(|| format!("failed to read {}", file.display()))?;
-            serde_yaml::from_str(&text).with_context(|| format!("{} is not YAML", file.display()))?
+            base_yaml::from_str(&text).with_context(|| format!("{} is not YAML", file.display()))?
         }
         None => json!({}),
     };

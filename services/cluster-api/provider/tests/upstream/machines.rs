@@ -172,7 +172,7 @@ impl Drop for Machine {
 
 /// Turns a cloud-config into `boot.sh` in `dir`. It refuses any module other than `write_files` and `runcmd`.
 fn write_boot_script(dir: &Path, bootstrap_data: &str) -> Result<()> {
-    let config: BTreeMap<String, Value> = serde_yaml::from_str(bootstrap_data)?;
+    let config: BTreeMap<String, Value> = base_yaml::from_str(bootstrap_data)?;
     ensure!(config.keys().eq(["runcmd", "write_files"]), "unsupported bootstrap data: {:?}", config.keys());
 
     let mut script = "#!/bin/sh\nset -ex\n".to_owned();

@@ -482,7 +482,7 @@ fn verified_ca(data: &BTreeMap<String, String>, token: &BootstrapToken) -> Resul
         ca: String,
     }
 
-    let parsed: Kubeconfig = serde_yaml::from_str(kubeconfig).map_err(|_| missing("readable kubeconfig"))?;
+    let parsed: Kubeconfig = base_yaml::from_str(kubeconfig).map_err(|_| missing("readable kubeconfig"))?;
     let encoded = parsed.clusters.first().map(|named| named.cluster.ca.trim().to_owned());
     let decoded = encoded.and_then(|encoded| STANDARD.decode(encoded).ok());
     decoded.and_then(|pem| String::from_utf8(pem).ok()).ok_or_else(|| missing("CA"))
