@@ -138,11 +138,6 @@ impl TestFleet {
         self.options.user = user;
     }
 
-    /// Sets [`FleetOptions::unprivileged`] for the next start.
-    pub fn set_unprivileged(&mut self, unprivileged: bool) {
-        self.options.unprivileged = unprivileged;
-    }
-
     /// Starts the fleet again after [`TestFleet::stop`] or [`TestFleet::kill`], with the same directory and
     /// ports.
     pub fn restart(&mut self) -> Result<()> {

@@ -13,7 +13,7 @@ use std::process::Command;
 use anyhow::{Context, Result, bail};
 
 use crate::command::run;
-use crate::tools;
+use crate::{python, tools};
 
 /// Returns true if Vite 8 supports this Node.js version: 20.19 or later within 20, or 22.12 or later.
 fn is_supported_version((major, minor): (u32, u32)) -> bool {
@@ -61,7 +61,11 @@ impl Node {
         eprintln!(
             "xtask: found {installed}, but Node.js 20.19 is required; using one in the target directory"
         );
-        let dir = tools::from_conda_or_pypi(target, "node", "nodejs=24.16.0", NODE_PINS)
+        let from_pypi = || {
+            tools::report_last_resort("Node.js", "micromamba is not on PATH");
+            python::tool(target, "node", NODE_PINS)
+        };
+        let dir = tools::from_conda_or(target, "node", "nodejs=24.16.0", from_pypi)
             .context("install Node.js 20.19 manually")?;
         let version = version(Some(&dir))?;
         Ok(Node { bin_dir: Some(dir), version })
