@@ -7,6 +7,7 @@
 
 #[cfg(unix)]
 mod disk_probe;
+#[cfg(unix)]
 mod identity;
 #[cfg(unix)]
 pub mod mountinfo;
@@ -23,6 +24,7 @@ use anyhow::{Context, Result};
 #[cfg(unix)]
 use rustix::fs::{FlockOperation, OFlags, flock};
 
+#[cfg(unix)]
 pub use disk_probe::DiskProbe;
 #[cfg(unix)]
 pub use identity::FileIdentity;
