@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use base_ids::Slug;
+use base_poll::Wait;
 use client_rest::ManagerClient;
 use dev_testkit::{ApiClient, FleetOptions, Kubeconfig, Scenarios, TestFleet};
 use fleet_model::ActivityState::{self, Active, Hibernated, Idle};
@@ -16,7 +17,6 @@ use serde_json::{Value, json};
 use tokio::time::sleep;
 
 const TIMEOUT: Duration = Duration::from_secs(120);
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
 
@@ -345,11 +345,6 @@ async fn wait_for_text(watch: &mut Response, text: &str) -> Result<()> {
     bail!("the watch ended without {text}: {received}")
 }
 
-async fn wait_until(description: &str, mut condition: impl AsyncFnMut() -> Result<bool>) -> Result<()> {
-    let started = Instant::now();
-    while !condition().await.context(description.to_owned())? {
-        ensure!(started.elapsed() < TIMEOUT, "timed out waiting until {description}");
-        sleep(POLL_INTERVAL).await;
-    }
-    Ok(())
+async fn wait_until(description: &str, condition: impl AsyncFnMut() -> Result<bool>) -> Result<()> {
+    Wait::up_to(TIMEOUT).every_ms(200).until(description, condition, |is_done| *is_done).await.map(drop)
 }

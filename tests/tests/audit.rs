@@ -1,10 +1,11 @@
 //! Tests audit logs with the real binary: a deletion is found in the CLI, also after hibernation, and neither a chosen
 //! name nor a flood hides it.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use base_net::pki::{CertificateProfile, generate_csr};
+use base_poll::Wait;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use client_rest::ManagerClient;
@@ -193,11 +194,5 @@ fn text(value: &Value) -> Result<&str> {
 
 /// Repeats `attempt` until it succeeds, and returns its last error after two minutes.
 async fn eventually<T>(attempt: impl AsyncFn() -> Result<T>) -> Result<T> {
-    let deadline = Instant::now() + Duration::from_secs(120);
-    loop {
-        match attempt().await {
-            Err(_) if Instant::now() < deadline => tokio::time::sleep(Duration::from_millis(200)).await,
-            outcome => return outcome,
-        }
-    }
+    Wait::up_to(Duration::from_secs(120)).until_ok("the check passes", attempt).await
 }

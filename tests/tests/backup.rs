@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use base_ids::Slug;
-use dev_testkit::{ApiClient, FleetOptions, Kubeconfig, Kubectl, TestFleet, poll_interval};
+use base_poll::Wait;
+use dev_testkit::{ApiClient, FleetOptions, Kubeconfig, Kubectl, TestFleet};
 use fleet_model::backup::RestoreTarget;
 use fleet_model::history::ChangePage;
 use nix::sys::signal::{Signal, kill};
@@ -16,6 +17,7 @@ use reqwest::Method;
 use serde_json::{Value, json};
 
 const LONG_TIMEOUT: Duration = Duration::from_secs(90);
+const WAIT: Wait = Wait::up_to(LONG_TIMEOUT);
 const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const ACCOUNTS: &str = "/api/v1/namespaces/default/serviceaccounts";
 const BINDINGS: &str = "/apis/rbac.authorization.k8s.io/v1/clusterrolebindings";
@@ -51,7 +53,7 @@ async fn view_fork_and_restore_do_not_revive_revoked_access() -> Result<()> {
 
     // The timeline names the user, and the diff shows the object.
     let list_changes = || json(&fleet, "history list cm/old --cluster demo -n default");
-    wait_until("the audit event", async || Ok(list_changes()?["items"][0]["user"].is_string())).await?;
+    WAIT.until_true("the audit event", async || Ok(list_changes()?["items"][0]["user"].is_string())).await?;
     let changes = list_changes()?;
     let [deleted, created] = [&changes["items"][0], &changes["items"][1]];
     ensure!(deleted["type"] == "deleted", "{changes}");
@@ -91,7 +93,7 @@ async fn view_fork_and_restore_do_not_revive_revoked_access() -> Result<()> {
         assert_eq!(copy.api.get(path).await?["items"], json!([]), "{path}");
     }
     let root = format!("{CONFIG_MAPS}/kube-root-ca.crt");
-    wait_until("the fork to publish its own CA", async || {
+    WAIT.until_true("the fork to publish its own CA", async || {
         Ok(copy.api.get(&root).await?["data"]["ca.crt"] == *copy.config.ca_pem)
     })
     .await?;
@@ -194,7 +196,8 @@ async fn previews_warn_and_changes_repair(fleet: &TestFleet, demo: &TestCluster)
     let service = format!("{NAMESPACE}/services/web");
     let spec = demo.api.get(&service).await?["spec"].take();
     demo.delete(NAMESPACE).await?;
-    wait_until("the namespace to be deleted", async || Ok(demo.status_code(NAMESPACE).await? == 404)).await?;
+    WAIT.until_true("the namespace to be deleted", async || Ok(demo.status_code(NAMESPACE).await? == 404))
+        .await?;
     let rival = json!({"metadata": {"name": "rival"}, "spec": spec});
     demo.api.create("/api/v1/namespaces/default/services", &rival).await?;
 
@@ -239,15 +242,15 @@ async fn undelete_restores_a_namespace(fleet: &TestFleet, demo: &TestCluster) ->
     let service = json!({"metadata": {"name": "web"}, "spec": {"type": "NodePort", "ports": [{"port": 80}]}});
     let service = demo.api.create(&services, &service).await?;
     let has_pods = async || Ok(demo.api.get(&format!("{SHOP}/pods")).await?["items"][1].is_object());
-    wait_until("pods", &has_pods).await?;
+    WAIT.until_true("pods", &has_pods).await?;
     expect_failure(fleet, "history undelete namespace shop --cluster demo", "no deletion to undo")?;
     demo.delete(SHOP).await?;
-    wait_until("the namespace to be deleted", async || Ok(demo.status_code(SHOP).await? == 404)).await?;
+    WAIT.until_true("the namespace to be deleted", async || Ok(demo.status_code(SHOP).await? == 404)).await?;
     demo.delete(&format!("{CONFIG_MAPS}/new")).await?;
     demo.create("since").await?;
 
     cli(fleet, "history undelete namespace shop --cluster demo")?;
-    wait_until("new pods", &has_pods).await?;
+    WAIT.until_true("new pods", &has_pods).await?;
     assert_eq!(demo.api.get(&format!("{services}/web")).await?["spec"], service["spec"]);
     let rival = json!({"metadata": {"name": "rival"}, "spec": service["spec"]});
     assert_eq!(
@@ -351,7 +354,7 @@ async fn corrupt_backup_is_harmless_and_valid_backup_survives_cell_loss() -> Res
 
     let last = demo.create("very-last").await?;
     let written = Instant::now();
-    wait_until("the automatic backup", async || Ok(backed_up_revision(&fleet, "demo")? >= last)).await?;
+    WAIT.until_true("the automatic backup", async || Ok(backed_up_revision(&fleet, "demo")? >= last)).await?;
     // Allow twice the promised lag, for a debug build on a busy machine. The benchmark measures the real
     // value.
     ensure!(written.elapsed() < Duration::from_secs(20), "backed up after {:?}", written.elapsed());
@@ -366,7 +369,7 @@ async fn corrupt_backup_is_harmless_and_valid_backup_survives_cell_loss() -> Res
         ["first", "second", "third", "very-last"]
     );
 
-    wait_until("the cluster to be reported as unavailable", async || {
+    WAIT.until_true("the cluster to be reported as unavailable", async || {
         Ok(cli(&fleet, "cluster get demo")?.contains("unavailable"))
     })
     .await?;
@@ -415,7 +418,7 @@ async fn next_leader_finishes_an_interrupted_restore() -> Result<()> {
 
     // Repeat until a kill interrupts the restore.
     for attempt in 0.. {
-        wait_until("a restore", async || {
+        WAIT.until_true("a restore", async || {
             cli(&fleet, &format!("cluster restore demo --to {empty}")).map(|_| true)
         })
         .await?;
@@ -435,7 +438,8 @@ async fn next_leader_finishes_an_interrupted_restore() -> Result<()> {
 
         let last = format!("{CONFIG_MAPS}/large-{}", 9 + LARGE);
         fleet.with_diagnostics(
-            wait_until("the restore to finish", async || Ok(demo.status_code(&last).await? == 200)).await,
+            WAIT.until_true("the restore to finish", async || Ok(demo.status_code(&last).await? == 200))
+                .await,
         )?;
 
         if was_resumed() {
@@ -447,8 +451,9 @@ async fn next_leader_finishes_an_interrupted_restore() -> Result<()> {
     assert_eq!(demo.names().await?.len(), LARGE + 1);
     let last = revision(&demo.api.create("/api/v1/namespaces", &named("after")).await?)?;
     let account = "/api/v1/namespaces/after/serviceaccounts/default";
-    wait_until("the controllers", async || Ok(demo.status_code(account).await? == 200)).await?;
-    wait_until("the new leader's backup", async || Ok(backed_up_revision(&fleet, "demo")? >= last)).await?;
+    WAIT.until_true("the controllers", async || Ok(demo.status_code(account).await? == 200)).await?;
+    WAIT.until_true("the new leader's backup", async || Ok(backed_up_revision(&fleet, "demo")? >= last))
+        .await?;
     let windows = json(&fleet, "cluster restore-points demo")?;
     ensure!(windows["items"][1].is_null(), "history has a gap: {windows}");
 
@@ -548,17 +553,4 @@ fn named(name: &str) -> Value {
 
 fn revision(object: &Value) -> Result<u64> {
     Ok(object["metadata"]["resourceVersion"].as_str().context("no resourceVersion")?.parse()?)
-}
-
-async fn wait_until(description: &str, condition: impl AsyncFn() -> Result<bool>) -> Result<()> {
-    let started = Instant::now();
-    loop {
-        match condition().await {
-            Ok(true) => return Ok(()),
-            last => {
-                ensure!(started.elapsed() < LONG_TIMEOUT, "timed out waiting for {description}: {last:?}")
-            }
-        }
-        tokio::time::sleep(poll_interval(started)).await;
-    }
 }

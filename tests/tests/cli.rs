@@ -7,6 +7,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use base_poll::Wait;
 use dev_testkit::{ApiClient, FleetOptions, Kubeconfig, Kubectl, TestFleet};
 use serde_json::Value;
 
@@ -686,12 +687,9 @@ fn pools_and_operations(fleet: &TestFleet) -> Result<()> {
 
 /// The manager learns the provider's machine types from a cell's report, shortly after the fleet has started.
 fn wait_for_machine_types(fleet: &TestFleet) -> Result<()> {
-    let deadline = Instant::now() + Duration::from_secs(60);
-    while !fleet.roadstead(&["nodepool", "machine-types"])?.contains("small") {
-        ensure!(Instant::now() < deadline, "no machine type is offered");
-        std::thread::sleep(Duration::from_millis(200));
-    }
-    Ok(())
+    let wait = Wait::up_to(Duration::from_secs(60));
+    let read = || fleet.roadstead(&["nodepool", "machine-types"]);
+    wait.blocking_until("a machine type is offered", read, |types| types.contains("small")).map(drop)
 }
 
 fn user_errors_are_reported(fleet: &TestFleet) -> Result<()> {

@@ -8,8 +8,9 @@ use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
+use base_poll::Wait;
 use client_rest::ManagerClient;
-use dev_testkit::{FleetOptions, Kubectl, TestFleet, is_root, poll_interval};
+use dev_testkit::{FleetOptions, Kubectl, TestFleet, is_root};
 use fleet_model::dry_run::{ChangeImpact, DryRun};
 use fleet_model::{CreateNodePool, MachineState, NodePool, NodePoolState, UpdateNodePool};
 use nix::sys::signal::{Signal, kill};
@@ -382,16 +383,12 @@ spec:
 
     /// Waits until the pool has `size` machines and all of them are Ready nodes.
     async fn wait_for_pool(&self, size: usize) -> Result<NodePool> {
-        let started = Instant::now();
-        loop {
-            let pool = self.pool().await?;
+        let is_ready = |pool: &NodePool| {
             let joined = pool.machines.iter().filter(|machine| machine.state == MachineState::Joined).count();
-            if joined == size && pool.machines.len() == size && pool.state == NodePoolState::Ready {
-                return Ok(pool);
-            }
-            ensure!(started.elapsed() < LONG_TIMEOUT, "not {size} Ready machines: {pool:#?}");
-            tokio::time::sleep(poll_interval(started)).await;
-        }
+            joined == size && pool.machines.len() == size && pool.state == NodePoolState::Ready
+        };
+        let goal = format!("{size} machines are ready");
+        Wait::up_to(LONG_TIMEOUT).until(&goal, async || self.pool().await, is_ready).await
     }
 
     /// Checks the number of machine network namespaces in the kernel, not counting that of `node-1`.
@@ -425,16 +422,8 @@ spec:
         self.kubectl.wait_for_output(&format!("get service {service} {path}"), ".", WAIT_TIMEOUT)
     }
 
-    fn wait_until(&self, description: &str, mut condition: impl FnMut() -> Result<bool>) -> Result<()> {
-        let started = Instant::now();
-        while !condition()? {
-            ensure!(
-                started.elapsed() < WAIT_TIMEOUT,
-                "timed out after {WAIT_TIMEOUT:?} waiting until {description}"
-            );
-            std::thread::sleep(poll_interval(started));
-        }
-        Ok(())
+    fn wait_until(&self, description: &str, condition: impl FnMut() -> Result<bool>) -> Result<()> {
+        Wait::up_to(WAIT_TIMEOUT).blocking_until(description, condition, |is_done| *is_done).map(drop)
     }
 
     fn wait_for_response(&self, address: &str, expected: &str) -> Result<()> {

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use base_ids::Slug;
+use base_poll::Wait;
 use client_rest::ManagerClient;
 use dev_testkit::{ApiClient, FleetOptions, Kubeconfig, Scenarios, TestFleet, check_time, has_exact_limits};
 use fleet_model::{Cluster, ClusterState, CreateCluster, Isolation, QuarantineCause, UpdateCluster};
@@ -31,6 +32,7 @@ const MAX_REPLICATED_OUTAGE: Duration = Duration::from_secs(3);
 
 /// It only ends a test that hangs.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
+const WAIT: Wait = Wait::up_to(WAIT_TIMEOUT).every_ms(100);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; run `cargo xtask test --system`"]
@@ -103,7 +105,7 @@ async fn stored_fault_does_not_loop_and_a_second_fault_isolates_the_organization
         let _ = first.api.create(CONFIG_MAPS, &config_map(INJECT_FAULT, "abort")).await;
         first.wait_for(Isolation::Dedicated).await?;
         // The dedicated cell keeps crashing, but serves the API in between.
-        eventually("the tenant deletes the ConfigMap", async || {
+        WAIT.until_ok("the tenant deletes the ConfigMap", async || {
             let (code, body) =
                 first.api.call(Method::DELETE, &format!("{CONFIG_MAPS}/{INJECT_FAULT}"), None).await?;
             ensure!(matches!(code, 200 | 404), "{code} {body}");
@@ -138,7 +140,7 @@ async fn retry_on_other_replicas_takes_down_only_one_cell() -> Result<()> {
         for cell in 1..=3 {
             let address = fleet.cell_files(cell).address("api")?;
             let api = ApiClient::new(&Kubeconfig { address, ..tenant.kubeconfig.clone() })?;
-            eventually("the replica serves", async || api.get(CONFIG_MAPS).await).await?;
+            WAIT.until_ok("the replica serves", async || api.get(CONFIG_MAPS).await).await?;
             replicas.push(api);
         }
         let probe = Probe::start(&neighbor, "probe").await?;
@@ -179,7 +181,7 @@ async fn signals_quarantine_no_cluster_and_isolation_changes_while_serving() -> 
             let change = UpdateCluster { isolation: Some(isolation), ..UpdateCluster::default() };
             tenant.manager.update_cluster(&tenant.org, &tenant.name, &change).await?;
             ensure!(tenant.wait_for(isolation).await?.quarantine.is_none());
-            eventually("the cluster has the budget of --cluster-memory", async || {
+            WAIT.until_ok("the cluster has the budget of --cluster-memory", async || {
                 let usage = tenant.manager.cluster_usage(&tenant.org, &tenant.name).await?;
                 ensure!(usage.memory.budget_bytes == Some(256 << 20), "{usage:?}");
                 Ok(())
@@ -239,16 +241,6 @@ async fn with_max_cpu_time<T>(pid: i32, work: impl Future<Output = T>) -> (T, Du
     }
 }
 
-async fn eventually<T>(label: &str, attempt: impl AsyncFn() -> Result<T>) -> Result<T> {
-    let deadline = Instant::now() + WAIT_TIMEOUT;
-    loop {
-        match attempt().await {
-            Err(_) if Instant::now() < deadline => tokio::time::sleep(Duration::from_millis(100)).await,
-            outcome => return outcome.with_context(|| format!("timed out waiting until {label}")),
-        }
-    }
-}
-
 /// Sends a request that causes `fault`, and returns the response's status and body.
 async fn inject(api: &ApiClient, fault: &str) -> Result<(u16, String)> {
     let request = api.request(Method::GET, "/api").header(INJECT_FAULT, fault);
@@ -277,7 +269,7 @@ impl Tenant {
         }
         let request = CreateCluster { replicas: Some(replicas), ..CreateCluster::named(name.clone()) };
         manager.create_cluster(&org, &request).await?;
-        eventually("the cluster is ready", async || {
+        WAIT.until_ok("the cluster is ready", async || {
             ensure!(manager.cluster(&org, &name).await?.state == ClusterState::Ready);
             Ok(())
         })
@@ -294,7 +286,7 @@ impl Tenant {
 
     /// Waits until the cluster is served with its data, and only by cells of this kind.
     async fn wait_for(&self, isolation: Isolation) -> Result<Cluster> {
-        eventually(&format!("{}/{} is {}", self.org, self.name, isolation.as_str()), async || {
+        WAIT.until_ok(&format!("{}/{} is {}", self.org, self.name, isolation.as_str()), async || {
             let cluster = self.cluster().await?;
             let cells = self.manager.cells().await?;
             let mut own_cells = cells.iter().filter(|cell| cluster.cells.contains(&cell.id));
@@ -317,7 +309,7 @@ struct Probe {
 
 impl Probe {
     async fn start(tenant: &Tenant, prefix: &str) -> Result<Probe> {
-        eventually("the probe's cluster serves", async || tenant.api.get(CONFIG_MAPS).await).await?;
+        WAIT.until_ok("the probe's cluster serves", async || tenant.api.get(CONFIG_MAPS).await).await?;
         let (api, prefix, (stop, mut stopped)) = (tenant.api.clone(), prefix.to_owned(), oneshot::channel());
         let task = tokio::spawn(async move {
             let mut acknowledged = Vec::new();
@@ -348,7 +340,7 @@ impl Probe {
         drop(stop);
         let (acknowledged, longest) =
             tokio::time::timeout(WAIT_TIMEOUT, task).await.context("not served")??;
-        let list = eventually("the probe's cluster serves", async || api.get(CONFIG_MAPS).await).await?;
+        let list = WAIT.until_ok("the probe's cluster serves", async || api.get(CONFIG_MAPS).await).await?;
         let items = list["items"].as_array().context("no items")?;
         let stored: BTreeSet<&str> =
             items.iter().filter_map(|item| item["metadata"]["name"].as_str()).collect();

@@ -9,12 +9,11 @@ use std::os::unix::fs::{PermissionsExt, chown, symlink};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use dev_testkit::{
-    FleetOptions, Kubectl, Scenarios, TerraformWorkspace, TestFleet, is_root, output_of, poll_interval,
-};
+use base_poll::Wait;
+use dev_testkit::{FleetOptions, Kubectl, Scenarios, TerraformWorkspace, TestFleet, is_root, output_of};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -177,15 +176,7 @@ impl UserHost {
     }
 
     fn wait_for_offer(&self, is_expected: impl Fn(&Value) -> bool) -> Result<Value> {
-        let started = Instant::now();
-        loop {
-            let offer = self.offer()?;
-            if is_expected(&offer) {
-                return Ok(offer);
-            }
-            ensure!(started.elapsed() < Duration::from_secs(60), "the fleet still offers {offer}");
-            std::thread::sleep(poll_interval(started));
-        }
+        Wait::up_to(Duration::from_secs(60)).blocking_until("the offer changes", || self.offer(), is_expected)
     }
 
     /// Creates an organization, invites its first admin, and leaves the code in `invitation.txt`.

@@ -4,9 +4,10 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use base_poll::Wait;
 use dev_testkit::{ApiClient, FleetOptions, TestFleet};
 use futures::stream::{self, StreamExt};
 use nix::sys::signal::{Signal, kill};
@@ -97,15 +98,9 @@ async fn round_of_creates(
 }
 
 async fn wait_until_serving(api: &ApiClient) -> Result<()> {
-    let deadline = Instant::now() + Duration::from_secs(60);
-    loop {
-        let request = api.request(Method::GET, "/readyz").timeout(Duration::from_secs(2));
-        if request.send().await.is_ok_and(|response| response.status() == 200) {
-            return Ok(());
-        }
-        ensure!(Instant::now() < deadline, "the cell did not restart");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    let wait = Wait::up_to(Duration::from_secs(60)).every_ms(50);
+    let request = || api.request(Method::GET, "/readyz").timeout(Duration::from_secs(2));
+    wait.until_true("the cell restarts", async || Ok(request().send().await?.status() == 200)).await
 }
 
 async fn names(api: &ApiClient) -> Result<BTreeSet<String>> {

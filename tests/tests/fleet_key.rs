@@ -2,13 +2,15 @@
 //! recovers from the bucket. The manager's tests have a faster variant without processes.
 
 use std::fs;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use base_poll::Wait;
 use dev_testkit::{ApiClient, FleetOptions, Kubeconfig, S3Server, TestFleet};
 use serde_json::{Value, json};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
+const WAIT: Wait = Wait::up_to(TIMEOUT);
 const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -59,7 +61,7 @@ impl RotationLab {
         if self.run("fleet key status")?.contains(" new ") {
             self.run("fleet key rotate --yes")?;
         }
-        wait_until("the managers' steps", async || {
+        WAIT.until_true("the managers' steps", async || {
             let needs = self.json("fleet key status")?["old_keys_needed_by"].to_string();
             Ok(needs.starts_with(r#"["dumps of the database"#))
         })
@@ -69,7 +71,7 @@ impl RotationLab {
 
         self.write("moved").await?;
         let retire = format!("fleet key retire {key_file} --delete-old-dumps");
-        wait_until("the retirement", async || Ok(self.run(&retire)?.contains("removed"))).await?;
+        WAIT.until_true("the retirement", async || Ok(self.run(&retire)?.contains("removed"))).await?;
         self.lose_everything().await.context("after retiring the old key")?;
 
         self.write("retired").await?;
@@ -81,7 +83,7 @@ impl RotationLab {
         let created = self.api.create(CONFIG_MAPS, &json!({"metadata": {"name": name}})).await?;
         let revision: u64 =
             created["metadata"]["resourceVersion"].as_str().context("no revision")?.parse()?;
-        wait_until("the backup", async || {
+        WAIT.until_true("the backup", async || {
             let windows = self.json("cluster restore-points shop --org acme")?;
             let last =
                 windows["items"].as_array().and_then(|items| items.last()?["last"]["revision"].as_u64());
@@ -110,7 +112,7 @@ impl RotationLab {
         self.run("fleet brake release")?;
         for (name, _) in &self.written {
             let path = format!("{CONFIG_MAPS}/{name}");
-            wait_until(name, async || self.api.get(&path).await.map(|_| true)).await?;
+            WAIT.until_true(name, async || self.api.get(&path).await.map(|_| true)).await?;
         }
         Ok(())
     }
@@ -121,16 +123,5 @@ impl RotationLab {
 
     fn json(&self, args: &str) -> Result<Value> {
         Ok(serde_json::from_str(&self.run(&format!("{args} -o json"))?)?)
-    }
-}
-
-async fn wait_until(description: &str, condition: impl AsyncFn() -> Result<bool>) -> Result<()> {
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
-        match condition().await {
-            Ok(true) => return Ok(()),
-            last => ensure!(Instant::now() < deadline, "timed out waiting for {description}: {last:?}"),
-        }
-        tokio::time::sleep(Duration::from_millis(200)).await;
     }
 }

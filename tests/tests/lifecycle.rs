@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use base_ids::Slug;
+use base_poll::Wait;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use client_rest::{ClientError, ManagerClient};
@@ -552,19 +553,6 @@ fn join_token_is_created_once(
     })
 }
 
-async fn wait_until<F>(mut condition: impl FnMut() -> F) -> Result<()>
-where
-    F: Future<Output = Result<bool>>,
-{
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
-        let outcome = condition().await;
-        if matches!(outcome, Ok(true)) {
-            return Ok(());
-        }
-        if Instant::now() > deadline {
-            return outcome.and_then(|_| bail!("the condition was not met within {TIMEOUT:?}"));
-        }
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+async fn wait_until(condition: impl AsyncFnMut() -> Result<bool>) -> Result<()> {
+    Wait::up_to(TIMEOUT).every_ms(100).until_true("the condition holds", condition).await
 }

@@ -4,9 +4,10 @@
 use std::collections::BTreeSet;
 use std::process::Child;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use base_poll::Wait;
 use client_rest::ManagerClient;
 use dev_testkit::{
     FakeIssuer, FleetOptions, Kubectl, SmtpServer, TestFleet, TestPostgres, command_with_death_signal,
@@ -380,11 +381,5 @@ fn text<'a>(object: &'a Value, field: &str) -> Result<&'a str> {
 
 /// Repeats `attempt` until it succeeds, and returns its last error after [`TIMEOUT`].
 async fn eventually<T>(attempt: impl AsyncFn() -> Result<T>) -> Result<T> {
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
-        match attempt().await {
-            Err(_) if Instant::now() < deadline => tokio::time::sleep(Duration::from_millis(100)).await,
-            outcome => return outcome,
-        }
-    }
+    Wait::up_to(TIMEOUT).every_ms(100).until_ok("the check passes", attempt).await
 }

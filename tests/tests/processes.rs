@@ -6,9 +6,10 @@ use std::net::TcpStream;
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use base_poll::Wait;
 use dev_testkit::{Kubectl, rerun_in_namespaces};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -164,12 +165,8 @@ fn succeeded_probes() -> Result<f64> {
 }
 
 fn wait_until(description: &str, mut is_done: impl FnMut() -> bool) -> Result<()> {
-    let deadline = Instant::now() + TIMEOUT;
-    while !is_done() {
-        ensure!(Instant::now() < deadline, "timed out until {description}");
-        std::thread::sleep(Duration::from_millis(50));
-    }
-    Ok(())
+    let wait = Wait::up_to(TIMEOUT).every_ms(50);
+    wait.blocking_until(description, || Ok(is_done()), |is_done| *is_done).map(drop)
 }
 
 fn append(path: &Path, text: &str) -> Result<()> {

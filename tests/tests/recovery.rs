@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use base_ids::Slug;
-use dev_testkit::{ApiClient, FleetOptions, Kubeconfig, TestFleet, TestPostgres, poll_interval};
+use base_poll::Wait;
+use dev_testkit::{ApiClient, FleetOptions, Kubeconfig, TestFleet, TestPostgres};
 use fleet_model::{CreateToken, Role};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -15,6 +16,7 @@ use reqwest::Method;
 use serde_json::{Value, json};
 
 const TIMEOUT: Duration = Duration::from_secs(90);
+const WAIT: Wait = Wait::up_to(TIMEOUT);
 const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -118,7 +120,7 @@ impl RecoveryLab {
 
         kill(pid, Signal::SIGSTOP)?;
         let rebuilt = async {
-            wait_until("the cell to be unreachable", async || {
+            WAIT.until_true("the cell to be unreachable", async || {
                 Ok(client.cells().await?.iter().any(|listed| listed.name == cell && !listed.reachable))
             })
             .await?;
@@ -132,8 +134,8 @@ impl RecoveryLab {
 
         let id = solo["id"].as_str().context("no id")?;
         let assignment = self.fleet.data().join(format!("cells/{cell}/assignments/{id}.json"));
-        wait_until("the old replica to be deleted", async || Ok(!assignment.exists())).await?;
-        wait_until("the rebuilt cluster", async || {
+        WAIT.until_true("the old replica to be deleted", async || Ok(!assignment.exists())).await?;
+        WAIT.until_true("the rebuilt cluster", async || {
             Ok(valid.api.get(&format!("{CONFIG_MAPS}/kept")).await.is_ok())
         })
         .await
@@ -152,7 +154,7 @@ impl RecoveryLab {
         self.fleet.stop()?;
         fs::write(store.join(format!("checkpoints/{id}.checkpoint")), "garbage")?;
         self.fleet.restart()?;
-        wait_until("a 503 with the reason", async || {
+        WAIT.until_true("a 503 with the reason", async || {
             let (status, body) = credential.api.call(Method::GET, CONFIG_MAPS, None).await?;
             Ok(status == 503 && body.to_string().contains("data is damaged"))
         })
@@ -202,7 +204,7 @@ impl RecoveryLab {
         let shop = self.credential("shop").await?;
         self.wait_for_backup("shop", &shop).await?;
         self.wait_for_backup("solo", valid).await?;
-        wait_until("the journal", async || {
+        WAIT.until_true("the journal", async || {
             Ok(self.json("fleet recovery-status")?["journal_pending_since"].is_null())
         })
         .await?;
@@ -262,7 +264,7 @@ impl RecoveryLab {
     }
 
     async fn wait_for_output(&self, args: &str, expected: &str) -> Result<()> {
-        wait_until(args, async || {
+        WAIT.until_true(args, async || {
             let output = self.run(args)?;
             ensure!(output.contains(expected), "{expected:?} is not in {output}");
             Ok(true)
@@ -298,7 +300,7 @@ impl RecoveryLab {
         let marker =
             credential.api.create(CONFIG_MAPS, &json!({"metadata": {"generateName": "marker-"}})).await?;
         let revision: u64 = marker["metadata"]["resourceVersion"].as_str().context("no revision")?.parse()?;
-        wait_until("the backup", async || {
+        WAIT.until_true("the backup", async || {
             let windows = self.json(&format!("cluster restore-points {cluster} --org acme"))?;
             Ok(windows["items"].as_array().and_then(|items| items.last()?["last"]["revision"].as_u64())
                 >= Some(revision))
@@ -322,21 +324,10 @@ pub(crate) fn read_tree(directory: &Path) -> Result<BTreeMap<PathBuf, Vec<u8>>> 
 }
 
 async fn wait_for_status(credential: &Credential, expected: u16) -> Result<()> {
-    wait_until(&format!("status {expected}"), async || {
+    WAIT.until_true(&format!("status {expected}"), async || {
         let (actual, body) = credential.api.call(Method::GET, CONFIG_MAPS, None).await?;
         ensure!(actual == expected, "{actual} {body}");
         Ok(true)
     })
     .await
-}
-
-async fn wait_until(description: &str, condition: impl AsyncFn() -> Result<bool>) -> Result<()> {
-    let started = Instant::now();
-    loop {
-        match condition().await {
-            Ok(true) => return Ok(()),
-            last => ensure!(started.elapsed() < TIMEOUT, "timed out waiting for {description}: {last:?}"),
-        }
-        tokio::time::sleep(poll_interval(started)).await;
-    }
 }

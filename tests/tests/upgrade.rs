@@ -8,9 +8,10 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use base_poll::Wait;
 use dev_testkit::{FleetOptions, Kubectl, TestFleet, TestPostgres, binary_under_test, stdout_of};
 use serde_json::Value;
 
@@ -258,15 +259,9 @@ fn fixture(name: &str) -> PathBuf {
 }
 
 fn wait_for_recovery_status(fleet: &TestFleet, is_done: fn(&Value) -> bool) -> Result<()> {
-    let started = Instant::now();
-    loop {
-        let status = serde_json::from_str(&cli(fleet, "fleet recovery-status -o json")?)?;
-        if is_done(&status) {
-            return Ok(());
-        }
-        ensure!(started.elapsed() < TIMEOUT, "timed out at {status}\n{}", fleet.logs());
-        std::thread::sleep(dev_testkit::poll_interval(started));
-    }
+    let read = || Ok(serde_json::from_str(&cli(fleet, "fleet recovery-status -o json")?)?);
+    let status = Wait::up_to(TIMEOUT).blocking_until("the recovery status matches", read, is_done);
+    status.map(drop).with_context(|| fleet.logs())
 }
 
 fn unpack(name: &str, dir: &Path) -> Result<()> {

@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use base_poll::Wait;
 use client_rest::ManagerClient;
 use dev_testkit::{
-    ApiClient, Kubeconfig, SmtpServer, binary_under_test, command_with_death_signal, free_port,
-    poll_interval, spawn_child,
+    ApiClient, Kubeconfig, SmtpServer, binary_under_test, command_with_death_signal, free_port, spawn_child,
 };
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -19,6 +19,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 const TIMEOUT: Duration = Duration::from_secs(90);
+pub(super) const WAIT: Wait = Wait::up_to(TIMEOUT);
 
 /// Starts a command line that runs in a network namespace of its own, without a route to anything.
 pub(super) const ISOLATED: &str = "isolated";
@@ -84,7 +85,7 @@ impl CopyLab {
     /// Starts the manager of an initialized fleet, a gateway, and `cells`, each in a zone of its own.
     pub(super) async fn start_fleet(&self, fleet: &str, cells: &[&str]) -> Result<()> {
         self.start("manager", fleet)?;
-        eventually("the manager", async || self.run(fleet, "fleet members")).await?;
+        WAIT.until_ok("the manager", async || self.run(fleet, "fleet members")).await?;
         self.add_member(fleet, "gateway", &format!("{fleet}-gateway"))?;
         cells.iter().try_for_each(|cell| self.add_member(fleet, "cell", cell))
     }
@@ -134,14 +135,14 @@ impl CopyLab {
     }
 
     pub(super) async fn wait_for_exit(&self, name: &str, reason: &str) -> Result<()> {
-        eventually(name, async || (!self.is_running(name)).then_some(()).context("it is still running"))
+        WAIT.until_ok(name, async || (!self.is_running(name)).then_some(()).context("it is still running"))
             .await?;
         ensure!(self.log(name).contains(reason), "{name} has exited without {reason:?}");
         Ok(())
     }
 
     pub(super) async fn wait_for_log(&self, name: &str, text: &str) -> Result<()> {
-        eventually(text, async || self.log(name).find(text).map(drop).context(name.to_owned())).await
+        WAIT.until_ok(text, async || self.log(name).find(text).map(drop).context(name.to_owned())).await
     }
 
     pub(super) fn log(&self, name: &str) -> String {
@@ -181,7 +182,7 @@ impl CopyLab {
 
     pub(super) async fn api(&self, fleet: &str) -> Result<ApiClient> {
         let issue = async || self.run(fleet, "cluster kubeconfig --certificate shop --org acme");
-        ApiClient::new(&Kubeconfig::parse(&eventually("a kubeconfig", issue).await?)?)
+        ApiClient::new(&Kubeconfig::parse(&WAIT.until_ok("a kubeconfig", issue).await?)?)
     }
 
     /// Adds the end of each process's log to an error.
@@ -200,16 +201,6 @@ impl Drop for CopyLab {
         for child in self.processes.get_mut().values_mut() {
             let _ = child.kill();
             let _ = child.wait();
-        }
-    }
-}
-
-pub(super) async fn eventually<T>(description: &str, attempt: impl AsyncFn() -> Result<T>) -> Result<T> {
-    let started = Instant::now();
-    loop {
-        match attempt().await {
-            Err(_) if started.elapsed() < TIMEOUT => tokio::time::sleep(poll_interval(started)).await,
-            outcome => return outcome.with_context(|| format!("timed out waiting for {description}")),
         }
     }
 }

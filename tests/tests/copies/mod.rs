@@ -12,7 +12,7 @@ use fleet_model::upgrade::CellStopCheck;
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
-use self::lab::{CopyLab, ISOLATED, eventually};
+use self::lab::{CopyLab, ISOLATED, WAIT};
 use crate::recovery::read_tree;
 
 const PRODUCTION: &str = "production";
@@ -27,7 +27,7 @@ async fn start_production(lab: &CopyLab, cells: &[&str]) -> Result<ApiClient> {
     lab.start_fleet(PRODUCTION, cells).await?;
     lab.run(PRODUCTION, "fleet org create acme")?;
     let create = format!("cluster create shop --org acme --replicas {}", cells.len());
-    eventually("the cluster", async || lab.run(PRODUCTION, &create)).await?;
+    WAIT.until_ok("the cluster", async || lab.run(PRODUCTION, &create)).await?;
 
     let api = lab.api(PRODUCTION).await?;
     wait_for_backup(lab, PRODUCTION, write(&api, "first").await?).await?;
@@ -37,7 +37,7 @@ async fn start_production(lab: &CopyLab, cells: &[&str]) -> Result<ApiClient> {
 
 /// Creates a ConfigMap, and returns its revision.
 async fn write(api: &ApiClient, name: &str) -> Result<u64> {
-    let created = eventually(name, async || {
+    let created = WAIT.until_ok(name, async || {
         // An attempt that has failed may have had its effect.
         let _ = api.create(CONFIG_MAPS, &json!({"metadata": {"name": name}})).await;
         api.get(&format!("{CONFIG_MAPS}/{name}")).await
@@ -47,7 +47,7 @@ async fn write(api: &ApiClient, name: &str) -> Result<u64> {
 
 /// Waits until the backup has reached `revision`, and returns its last revision.
 async fn wait_for_backup(lab: &CopyLab, fleet: &str, revision: u64) -> Result<u64> {
-    eventually("the backup", async || {
+    WAIT.until_ok("the backup", async || {
         let windows: Value =
             serde_json::from_str(&lab.run(fleet, "cluster restore-points shop --org acme -o json")?)?;
         let last = windows["items"].as_array().and_then(|items| items.last()?["last"]["revision"].as_u64());
@@ -64,7 +64,7 @@ fn expect_refusal<T>(outcome: Result<T>, reason: &str) -> Result<()> {
 
 /// Waits until production reaches all of its cells, and has the findings of exactly these safeguards.
 async fn wait_for_findings(lab: &CopyLab, expected: &[&str]) -> Result<Value> {
-    eventually("the fleet's status", async || {
+    WAIT.until_ok("the fleet's status", async || {
         let status = lab.status(PRODUCTION)?;
         let list = |field: &str| status[field].as_array().cloned().unwrap_or_default();
         let actual: Vec<Value> =
@@ -135,7 +135,7 @@ async fn forced_recovery_is_not_applied(lab: &CopyLab, api: &ApiClient) -> Resul
     ensure!(before.iter().all(|(path, content)| after.get(path) == Some(content)), "an object was replaced");
 
     lab.start("manager", PRODUCTION)?;
-    eventually("a token", async || lab.run(PRODUCTION, "fleet token create --role gateway")).await?;
+    WAIT.until_ok("a token", async || lab.run(PRODUCTION, "fleet token create --role gateway")).await?;
     lab.run(PRODUCTION, "fleet backup")?;
     lab.wait_for_log("copy", "two copies of the managers' database exist").await?;
 
@@ -290,7 +290,7 @@ async fn old_disk_waits_for_the_operator(lab: &CopyLab, api: &ApiClient) -> Resu
 
     // The peers accept the chosen disk, and rebuild its replica. It is then part of a majority again.
     let client = lab.client(PRODUCTION)?;
-    eventually("the rebuilt replica", async || {
+    WAIT.until_ok("the rebuilt replica", async || {
         let check: CellStopCheck = client.get("/api/v1/cells/cell-c/stop-check").await?;
         ensure!(check.without_quorum == 0, "{check:?}");
         Ok(())

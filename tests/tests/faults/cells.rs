@@ -14,8 +14,8 @@ use dev_testkit::{ApiClient, CellFiles, FleetOptions, Kubeconfig, TestFleet, rer
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
+use crate::faults::WAIT;
 use crate::faults::clients::CONFIG_MAPS;
-use crate::faults::eventually;
 
 pub const ALL_CELLS: [usize; 3] = [0, 1, 2];
 const FIRST_GID: u32 = 61_000;
@@ -164,7 +164,7 @@ impl TestCells {
     pub async fn wait_until_serving(&self, cell: usize) -> Result<()> {
         let api = self.api(cell)?;
         let path = format!("{CONFIG_MAPS}?limit=1");
-        eventually(&format!("cell {cell} serves"), async || api.get(&path).await.map(drop)).await
+        WAIT.until_ok(&format!("cell {cell} serves"), async || api.get(&path).await.map(drop)).await
     }
 
     /// Returns each term in which a cell became leader, with that cell, in order.
@@ -181,12 +181,12 @@ impl TestCells {
     }
 
     pub async fn leader(&self) -> Result<usize> {
-        eventually("there is a leader", async || Ok(self.terms().last().context("no term")?.1)).await
+        WAIT.until_ok("there is a leader", async || Ok(self.terms().last().context("no term")?.1)).await
     }
 
     /// Waits for a line that contains all `fragments` in the cell's log, after its first `after` bytes.
     pub async fn wait_for_log(&self, cell: usize, after: usize, fragments: &[&str]) -> Result<()> {
-        eventually(&format!("cell {cell} logs {fragments:?}"), async || {
+        WAIT.until_ok(&format!("cell {cell} logs {fragments:?}"), async || {
             let log = self.log(cell);
             let line = log[after..].lines().find(|line| fragments.iter().all(|word| line.contains(word)));
             println!("cell {cell}: {}", line.context("no such line yet")?);

@@ -16,8 +16,8 @@ use reqwest::Method;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
+use crate::faults::WAIT;
 use crate::faults::cells::{ALL_CELLS, TestCells};
-use crate::faults::eventually;
 
 pub const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const KEYS: HistoryKey = 4;
@@ -50,7 +50,7 @@ impl ClientLoad {
     pub async fn start(cells: &TestCells, number: usize) -> Result<ClientLoad> {
         let apis = ALL_CELLS.iter().map(|cell| cells.api(*cell)).collect::<Result<Vec<_>>>()?;
         let start = revision(
-            &eventually("a list succeeds", async || apis[0].get(&round_list_path(number)).await).await?,
+            &WAIT.until_ok("a list succeeds", async || apis[0].get(&round_list_path(number)).await).await?,
         )?;
         let (history, acknowledged, stop, may_lose_watch_history) = Default::default();
         let round =
@@ -74,7 +74,7 @@ impl ClientLoad {
     pub async fn wait_for_progress(&mut self, cells: &[usize]) -> Result<()> {
         let count = |cell: usize| self.round.acknowledged[cell].load(Ordering::Relaxed);
         let before = ALL_CELLS.map(count);
-        let progress = eventually("writes make progress", async || {
+        let progress = WAIT.until_ok("writes make progress", async || {
             match cells.iter().find(|cell| count(**cell) < before[**cell] + PROGRESS_WRITES) {
                 Some(cell) => bail!("no progress through cell {cell}"),
                 None => Ok(()),
@@ -98,20 +98,21 @@ impl ClientLoad {
         // afterwards.
         let mut end = 0;
         for key in 0..KEYS {
-            end = eventually("a final write succeeds", async || {
-                round.send(0, |_| ClientRequest::List).await?;
-                match round.send(0, |history| put(history, key)).await? {
-                    ClientResponse::Put { revision } => Ok(revision),
-                    other => bail!("{other:?}"),
-                }
-            })
-            .await?;
+            end = WAIT
+                .until_ok("a final write succeeds", async || {
+                    round.send(0, |_| ClientRequest::List).await?;
+                    match round.send(0, |history| put(history, key)).await? {
+                        ClientResponse::Put { revision } => Ok(revision),
+                        other => bail!("{other:?}"),
+                    }
+                })
+                .await?;
         }
 
         // A watcher that starts only now receives exactly the committed events.
         let final_watcher = ALL_CELLS.len();
         self.watchers.spawn(round.clone().watcher(final_watcher));
-        let arrived = eventually("all watchers have the last write", async || {
+        let arrived = WAIT.until_ok("all watchers have the last write", async || {
             let history = round.history.lock();
             let arrived =
                 history.watches.values().filter(|events| events.iter().any(|event| event.revision == end));
@@ -140,7 +141,7 @@ pub async fn check_against_replicas(
 ) -> Result<()> {
     for cell in ALL_CELLS {
         let api = cells.api(cell)?;
-        let list = eventually("a list succeeds", async || api.get(&round_list_path(round)).await).await?;
+        let list = WAIT.until_ok("a list succeeds", async || api.get(&round_list_path(round)).await).await?;
         history.replicas.insert(format!("cell {cell}"), state(&list)?);
     }
     dev_invariants::check(history).map_err(|violations| anyhow!(violations))

@@ -4,9 +4,9 @@
 
 use anyhow::{Context, Result};
 
+use crate::faults::WAIT;
 use crate::faults::cells::{others, with_cells};
 use crate::faults::clients::ClientLoad;
-use crate::faults::eventually;
 
 #[test]
 #[ignore = "needs root; run `cargo xtask test --system`"]
@@ -16,7 +16,7 @@ fn a_failed_fsync_ends_the_cell_and_loses_nothing() -> Result<()> {
         let leader = cells.leader().await?;
         let mut strace = cells.fail_syncs(leader)?;
         cells.wait_for_log(leader, 0, &["the cell's disk failed", ".segment failed at offset"]).await?;
-        eventually("the cell exits", async || {
+        WAIT.until_ok("the cell exits", async || {
             cells.has_failed(leader)?.then_some(()).context("it is still running")
         })
         .await?;

@@ -8,8 +8,8 @@ use dev_testkit::ApiClient;
 use reqwest::Method;
 use serde_json::json;
 
+use super::WAIT;
 use super::cells::{TestCells, others, with_cells};
-use super::eventually;
 
 const ACCOUNTS: &str = "/api/v1/namespaces/default/serviceaccounts";
 const BINDINGS: &str = "/apis/rbac.authorization.k8s.io/v1/clusterrolebindings";
@@ -64,7 +64,7 @@ async fn check_revocation(cells: &TestCells, revoked: &str, expected: u16) -> Re
     let leader = cells.api(leader_cell)?;
     register_aggregated_api(&leader).await?;
     let eve = cells.api_with_token(follower_cell, &create_admin_account(&leader, "eve").await?)?;
-    eventually("the follower knows the account", async || eve.get(SECRETS).await).await?;
+    WAIT.until_ok("the follower knows the account", async || eve.get(SECRETS).await).await?;
 
     cells.filter(leader_cell, follower_cell, "drop")?;
     let (code, body) = leader.call(Method::DELETE, revoked, None).await?;
@@ -82,7 +82,7 @@ async fn check_revocation(cells: &TestCells, revoked: &str, expected: u16) -> Re
     ];
     let is_healed = Cell::new(false);
     let responses = requests.iter().map(|(method, path, body)| {
-        eventually("the follower decides", async || {
+        WAIT.until_ok("the follower decides", async || {
             let (code, _) = eve.call(method.clone(), path, body.as_ref()).await?;
             // The aggregated API has no server, so an immediate 503 means that the request was allowed.
             ensure!(code < 500 || !is_healed.get(), "the status is {code}");
@@ -112,7 +112,7 @@ fn a_watch_on_a_lagging_follower_is_authorized_again_before_it_gets_newer_events
             [("unbound", r#""code":403"#), ("deleted", r#""code":401"#), ("kept", "later")]
         {
             let user = cells.api_with_token(follower_cell, &create_admin_account(&leader, name).await?)?;
-            eventually("the follower knows the account", async || user.get(SECRETS).await).await?;
+            WAIT.until_ok("the follower knows the account", async || user.get(SECRETS).await).await?;
             users.push((name, user, expected));
         }
 

@@ -14,22 +14,12 @@ mod rounds;
 mod soak;
 mod tenancy;
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use anyhow::{Context, Result};
+use base_poll::Wait;
 
 pub use clients::{revision, version};
 
 /// Time limit for any wait. It is far longer than a busy machine needs.
 const LONG_TIMEOUT: Duration = Duration::from_secs(90);
-
-/// Retries `attempt` until it succeeds. On timeout, returns the last error.
-async fn eventually<T>(description: &str, mut attempt: impl AsyncFnMut() -> Result<T>) -> Result<T> {
-    let deadline = Instant::now() + LONG_TIMEOUT;
-    loop {
-        match attempt().await {
-            Err(_) if Instant::now() < deadline => tokio::time::sleep(Duration::from_millis(100)).await,
-            outcome => return outcome.with_context(|| format!("timed out waiting until {description}")),
-        }
-    }
-}
+const WAIT: Wait = Wait::up_to(LONG_TIMEOUT).every_ms(100);

@@ -10,9 +10,9 @@ use reqwest::Method;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
+use crate::faults::WAIT;
 use crate::faults::cells::{ALL_CELLS, others, with_cells};
 use crate::faults::clients::{ClientLoad, revision};
-use crate::faults::eventually;
 
 const PAUSE: Duration = Duration::from_secs(30);
 const REPLICA_SETS: &str = "/apis/apps/v1/namespaces/default/replicasets";
@@ -29,7 +29,7 @@ fn a_leader_stopped_for_30_s_changes_nothing_it_no_longer_owns() -> Result<()> {
         let old_leader = cells.leader().await?;
         let api = cells.api(others(old_leader)[0])?;
         scale(&api, DESIRED_PODS).await?;
-        eventually("the leader creates pods", async || {
+        WAIT.until_ok("the leader creates pods", async || {
             api.get(PODS).await?["items"].get(0).map(drop).context("none")
         })
         .await?;
@@ -40,14 +40,15 @@ fn a_leader_stopped_for_30_s_changes_nothing_it_no_longer_owns() -> Result<()> {
         scale(&api, 0).await?;
         load.wait_for_progress(&others(old_leader)).await?;
         tokio::time::sleep_until(resume_at).await;
-        let before = eventually("the new leader has deleted the pods", async || {
-            let set = api.get(&format!("{REPLICA_SETS}/web")).await?;
-            ensure!(set["status"]["replicas"] == 0 && set["status"]["observedGeneration"] == 2, "{set}");
-            let pods = api.get(PODS).await?;
-            ensure!(pods["items"] == json!([]), "some are left");
-            revision(&pods)
-        })
-        .await?;
+        let before = WAIT
+            .until_ok("the new leader has deleted the pods", async || {
+                let set = api.get(&format!("{REPLICA_SETS}/web")).await?;
+                ensure!(set["status"]["replicas"] == 0 && set["status"]["observedGeneration"] == 2, "{set}");
+                let pods = api.get(PODS).await?;
+                ensure!(pods["items"] == json!([]), "some are left");
+                revision(&pods)
+            })
+            .await?;
         let terms = cells.terms().len();
 
         cells.signal(old_leader, Signal::SIGCONT)?;
@@ -82,7 +83,7 @@ async fn scale(api: &ApiClient, replicas: usize) -> Result<()> {
         "apiVersion": "apps/v1", "kind": "ReplicaSet", "metadata": {"name": "web"},
         "spec": {"replicas": replicas, "selector": {"matchLabels": labels}, "template": template},
     });
-    eventually("the ReplicaSet is applied", async || {
+    WAIT.until_ok("the ReplicaSet is applied", async || {
         let request = api.request(Method::PATCH, &format!("{REPLICA_SETS}/web?fieldManager=test"));
         let request = request.header("content-type", "application/apply-patch+yaml").body(set.to_string());
         Ok(request.send().await?.error_for_status().map(drop)?)

@@ -13,9 +13,9 @@ use futures::{StreamExt, stream};
 use reqwest::Method;
 use tonic::transport::{Certificate, ClientTlsConfig, Endpoint, Identity};
 
+use crate::faults::WAIT;
 use crate::faults::cells::{ALL_CELLS, TestCells, others, with_cells};
 use crate::faults::clients::{CONFIG_MAPS, ClientLoad};
-use crate::faults::eventually;
 
 #[test]
 #[ignore = "needs root; run `cargo xtask test --system`"]
@@ -73,12 +73,16 @@ fn a_replayed_join_is_refused() -> Result<()> {
         }
         cells.start(wiped)?;
         cells.wait_until_serving(wiped).await?;
-        let response = eventually("a leader that is not busy responds", async || {
-            let response = send_peer_message(cells, wiped, cells.leader().await?, JOIN).await?;
-            ensure!(!response.contains("refused") || response.contains("is about membership"), "{response}");
-            Ok(response)
-        })
-        .await?;
+        let response = WAIT
+            .until_ok("a leader that is not busy responds", async || {
+                let response = send_peer_message(cells, wiped, cells.leader().await?, JOIN).await?;
+                ensure!(
+                    !response.contains("refused") || response.contains("is about membership"),
+                    "{response}"
+                );
+                Ok(response)
+            })
+            .await?;
         ensure!(response.contains("join refused: the request is about membership 0"), "{response:?}");
         load.check(cells).await.map(drop)
     })
@@ -127,8 +131,9 @@ async fn foreign_certificates(cells: &mut TestCells, cell: usize) -> Result<()> 
         cells.wait_for_log(peer, log_offset[peer], &[name, "invalid peer certificate", peer_message]).await?;
         cells.wait_for_log(cell, log_offset[cell], &[own_message]).await?;
         let api = cells.api(cell)?;
-        let (code, body) =
-            eventually("the cell responds", async || api.call(Method::GET, CONFIG_MAPS, None).await).await?;
+        let (code, body) = WAIT
+            .until_ok("the cell responds", async || api.call(Method::GET, CONFIG_MAPS, None).await)
+            .await?;
         ensure!(matches!(code, 503 | 504), "the cell takes part in the cluster: {code} {body}");
     }
 
@@ -150,7 +155,7 @@ async fn unknown_format(cells: &mut TestCells, cell: usize) -> Result<()> {
     })?;
     cells.start(cell)?;
     cells.wait_for_log(cell, log_offset, &[&segment, "format 99"]).await?;
-    eventually("the cell exits", async || {
+    WAIT.until_ok("the cell exits", async || {
         cells.has_failed(cell)?.then_some(()).context("it is still running")
     })
     .await?;

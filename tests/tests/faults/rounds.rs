@@ -14,9 +14,9 @@ use nix::sys::signal::Signal;
 use reqwest::Method;
 use serde_json::json;
 
+use crate::faults::WAIT;
 use crate::faults::cells::{ALL_CELLS, TestCells, others, with_cells};
 use crate::faults::clients::{CONFIG_MAPS, ClientLoad, check_against_replicas};
-use crate::faults::eventually;
 
 #[derive(Clone, Copy, Debug)]
 enum FaultKind {
@@ -183,7 +183,7 @@ fn flip_bit_in_recent_frame(segment: &mut [u8], cluster: &[u8]) {
 async fn full_disks(cells: &mut TestCells) -> Result<()> {
     let api = cells.api(0)?;
     let object = json!({"metadata": {"generateName": "room-"}});
-    let created = eventually("a write succeeds", async || api.create(CONFIG_MAPS, &object).await).await?;
+    let created = WAIT.until_ok("a write succeeds", async || api.create(CONFIG_MAPS, &object).await).await?;
 
     for cell in ALL_CELLS {
         // The log detects a full disk when it needs a new segment. Without the spare segment, that happens
@@ -197,7 +197,7 @@ async fn full_disks(cells: &mut TestCells) -> Result<()> {
         cells.start(cell)?;
     }
 
-    eventually("a write is refused", async || {
+    WAIT.until_ok("a write is refused", async || {
         let (code, body) = api.call(Method::POST, CONFIG_MAPS, Some(&object)).await?;
         ensure!(code == 503 && body.to_string().contains("is full"), "{code} {body}");
         Ok(())
@@ -205,8 +205,8 @@ async fn full_disks(cells: &mut TestCells) -> Result<()> {
     .await?;
 
     let path = format!("{CONFIG_MAPS}/{}", created["metadata"]["name"].as_str().context("no name")?);
-    eventually("a read succeeds", async || api.get(&path).await).await?;
-    eventually("a delete succeeds", async || {
+    WAIT.until_ok("a read succeeds", async || api.get(&path).await).await?;
+    WAIT.until_ok("a delete succeeds", async || {
         let deleted = api.call(Method::DELETE, &path, None).await?;
         ensure!(api.call(Method::GET, &path, None).await?.0 == 404, "{deleted:?}");
         Ok(())
@@ -225,7 +225,7 @@ async fn restart_with_clock(cells: &mut TestCells, cell: usize, offset_seconds: 
 
     let api = cells.api(cell)?;
     let path = format!("{CONFIG_MAPS}?dryRun=All");
-    eventually("the clock has jumped", async || {
+    WAIT.until_ok("the clock has jumped", async || {
         let created = api.create(&path, &json!({"metadata": {"name": "time"}})).await?;
         let stamp: jiff::Timestamp =
             created["metadata"]["creationTimestamp"].as_str().context("no time")?.parse()?;

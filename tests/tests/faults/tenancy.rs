@@ -15,7 +15,7 @@ use dev_testkit::{ApiClient, FleetOptions, Kubeconfig, TestFleet};
 use fleet_model::CreateCluster;
 use serde_json::json;
 
-use crate::faults::{LONG_TIMEOUT, eventually};
+use crate::faults::{LONG_TIMEOUT, WAIT};
 
 const SECRETS: &str = "/api/v1/namespaces/default/secrets";
 
@@ -31,18 +31,18 @@ async fn deleted_cluster_leaves_nothing_and_other_clusters_are_unchanged() -> Re
         let request = CreateCluster { replicas: Some(3), ..CreateCluster::named(name.parse()?) };
         let cluster = client.create_cluster(&org, &request).await?;
         let issued =
-            eventually("it is ready", async || Ok(client.kubeconfig(&org, &cluster.name).await?)).await?;
+            WAIT.until_ok("it is ready", async || Ok(client.kubeconfig(&org, &cluster.name).await?)).await?;
         let api = ApiClient::new(&Kubeconfig::parse(&issued.kubeconfig)?)?;
         let password = hex::encode(rand::random::<[u8; 24]>());
         let secret = json!({"metadata": {"generateName": "db-"}, "stringData": {"password": password}});
-        eventually("a write succeeds", async || api.create(SECRETS, &secret).await).await?;
+        WAIT.until_ok("a write succeeds", async || api.create(SECRETS, &secret).await).await?;
         let secrets_before =
-            eventually("a read succeeds", async || api.get(SECRETS).await).await?["items"].take();
+            WAIT.until_ok("a read succeeds", async || api.get(SECRETS).await).await?["items"].take();
         clusters.push((cluster, api, password, secrets_before));
     }
     let (deleted, _, password, _) = clusters.remove(1);
     let id = deleted.id.to_string();
-    eventually("the cluster is backed up", async || {
+    WAIT.until_ok("the cluster is backed up", async || {
         ensure!(!files(&fleet.data().join("backups").join(&id))?.is_empty());
         Ok(())
     })
@@ -73,7 +73,7 @@ async fn deleted_cluster_leaves_nothing_and_other_clusters_are_unchanged() -> Re
     }
     fleet.restart()?;
     for (cluster, api, _, secrets_before) in clusters {
-        let secrets_after = eventually("a read succeeds", async || api.get(SECRETS).await).await?;
+        let secrets_after = WAIT.until_ok("a read succeeds", async || api.get(SECRETS).await).await?;
         ensure!(secrets_after["items"] == secrets_before, "{} has changed: {secrets_after}", cluster.name);
     }
     Ok(())

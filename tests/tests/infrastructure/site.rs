@@ -6,12 +6,11 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use dev_testkit::{
-    ApiClient, Kubeconfig, binary_under_test, output_of, poll_interval, rerun_in_namespaces, spawn_child,
-};
+use base_poll::Wait;
+use dev_testkit::{ApiClient, Kubeconfig, binary_under_test, output_of, rerun_in_namespaces, spawn_child};
 use serde_json::{Value, json};
 
 pub const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
@@ -47,13 +46,7 @@ pub fn with_site(test: impl FnOnce(&Site) -> Result<()>) -> Result<()> {
 
 /// Calls `attempt` until it succeeds.
 pub fn eventually<T>(attempt: impl Fn() -> Result<T>) -> Result<T> {
-    let started = Instant::now();
-    loop {
-        match attempt() {
-            Err(_) if started.elapsed() < TIMEOUT => std::thread::sleep(poll_interval(started)),
-            outcome => return outcome,
-        }
-    }
+    Wait::up_to(TIMEOUT).blocking_until_ok("the check passes", attempt)
 }
 
 impl Site {

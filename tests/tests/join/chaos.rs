@@ -5,9 +5,10 @@
 
 use std::io::Read;
 use std::process::Stdio;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use base_poll::Wait;
 use dev_testkit::{Kubectl, TestFleet, TestMachine, children_of, command_line_of};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -198,14 +199,7 @@ fn usage(pid: Pid) -> Result<(usize, u64)> {
 
 /// Repeats `check` until it passes. The interval grows, because most checks start a process.
 pub fn eventually(check: impl Fn() -> Result<()>) -> Result<()> {
-    let started = Instant::now();
-    loop {
-        let interval = (started.elapsed() / 4).clamp(Duration::from_millis(50), Duration::from_millis(500));
-        match check() {
-            Err(_) if started.elapsed() < WAIT_TIMEOUT => std::thread::sleep(interval),
-            result => return result,
-        }
-    }
+    Wait::up_to(WAIT_TIMEOUT).every_ms(200).blocking_until_ok("the check passes", check)
 }
 
 fn env_or_default(name: &str, default: u64) -> Result<u64> {

@@ -18,6 +18,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
+use base_poll::Wait;
 use dev_testkit::{
     FleetOptions, Kubectl, Scenarios, TestFleet, TestMachine, children_of, copy_binary_for_other_users,
     is_root,
@@ -429,15 +430,10 @@ impl AgentProcess {
     }
 
     fn wait_for_exit(mut self) -> Result<()> {
-        let deadline = Instant::now() + Duration::from_secs(20);
-        while Instant::now() < deadline {
-            if let Some(status) = self.child.try_wait()? {
-                ensure!(status.success(), "the node exited with {status}");
-                return Ok(());
-            }
-            std::thread::sleep(Duration::from_millis(50));
-        }
-        Err(anyhow!("the node did not stop"))
+        let wait = Wait::up_to(Duration::from_secs(20)).every_ms(50);
+        let status = wait.blocking_until("the node stops", || Ok(self.child.try_wait()?), Option::is_some)?;
+        ensure!(status.is_some_and(|status| status.success()), "the node exited with {status:?}");
+        Ok(())
     }
 }
 

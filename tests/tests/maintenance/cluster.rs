@@ -3,9 +3,10 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use base_poll::Wait;
 use client_rest::ManagerClient;
 use dev_testkit::{ApiClient, FleetOptions, TestFleet, command_line_of, is_root};
 use fleet_model::{MachineState, NodePool, NodePoolRef, NodePoolState};
@@ -16,7 +17,6 @@ use super::plan::MIN_WORKERS;
 
 /// Timeout for each step. The slowest one replaces four machines, one after the other.
 const TIMEOUT: Duration = Duration::from_secs(400);
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 pub(super) const PODS: &str = "/api/v1/namespaces/default/pods";
 
@@ -107,14 +107,10 @@ impl TestCluster {
 
     /// Repeats `attempt` until it succeeds. After the timeout, returns its last error.
     pub(super) fn eventually<T>(&self, mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
-        let deadline = Instant::now() + TIMEOUT;
-        loop {
+        Wait::up_to(TIMEOUT).every_ms(250).blocking_until_ok("the check passes", || {
             self.keep_machine_logs();
-            match attempt() {
-                Err(_) if Instant::now() < deadline => std::thread::sleep(POLL_INTERVAL),
-                outcome => return outcome.with_context(|| format!("timed out after {TIMEOUT:?}")),
-            }
-        }
+            attempt()
+        })
     }
 
     /// Links the machines' logs into the shared directory, because the provider deletes them with their machine.

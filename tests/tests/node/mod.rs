@@ -7,7 +7,8 @@ mod network;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use dev_testkit::{FleetOptions, Kubectl, Scenarios, TestFleet, is_root, poll_interval};
+use base_poll::Wait;
+use dev_testkit::{FleetOptions, Kubectl, Scenarios, TestFleet, is_root};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
@@ -399,17 +400,8 @@ fn node_survives_api_server_restart(fleet: &TestFleet, kubectl: &Kubectl) -> Res
     Ok(())
 }
 
-fn wait_until(
-    timeout: Duration,
-    description: &str,
-    mut condition: impl FnMut() -> Result<bool>,
-) -> Result<()> {
-    let started = Instant::now();
-    while !condition()? {
-        ensure!(started.elapsed() < timeout, "{description} after {timeout:?}");
-        std::thread::sleep(poll_interval(started));
-    }
-    Ok(())
+fn wait_until(timeout: Duration, description: &str, condition: impl FnMut() -> Result<bool>) -> Result<()> {
+    Wait::up_to(timeout).blocking_until(description, condition, |is_done| *is_done).map(drop)
 }
 
 /// Adds a tag to an image on node-1.

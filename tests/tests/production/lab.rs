@@ -11,9 +11,10 @@ use std::fs;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use base_poll::Wait;
 use dev_testkit::{Kubectl, S3Server, TestPostgres, output_of, spawn_child};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -72,14 +73,8 @@ pub fn eventually<T>(check: impl FnMut() -> Result<T>) -> Result<T> {
     eventually_within(WAIT_TIMEOUT, check)
 }
 
-pub fn eventually_within<T>(timeout: Duration, mut check: impl FnMut() -> Result<T>) -> Result<T> {
-    let deadline = Instant::now() + timeout;
-    loop {
-        match check() {
-            Err(_) if Instant::now() < deadline => std::thread::sleep(Duration::from_millis(200)),
-            result => return result,
-        }
-    }
+pub fn eventually_within<T>(timeout: Duration, check: impl FnMut() -> Result<T>) -> Result<T> {
+    Wait::up_to(timeout).every_ms(200).blocking_until_ok("the check passes", check)
 }
 
 impl Lab {

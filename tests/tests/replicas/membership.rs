@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use base_poll::Wait;
 use client_rest::ManagerClient;
 use dev_testkit::{ApiClient, FleetOptions, Kubeconfig, TestFleet};
 use fleet_model::{Cluster, CreateCluster};
@@ -17,6 +18,7 @@ use crate::replicas::{
 };
 
 const TIMEOUT: Duration = Duration::from_secs(90);
+pub(super) const WAIT: Wait = Wait::up_to(TIMEOUT).every_ms(100);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
@@ -122,7 +124,7 @@ async fn lose_cells(fleet: &mut TestFleet) -> Result<()> {
     let created = ApiClient::new(&config)?.create(CONFIG_MAPS, &config_map("kept")).await?;
     let serves = async |fleet: &TestFleet, cell: u8| {
         let has_it = async || Ok(names(&direct_client(fleet, cell, &config)?).await?.contains("kept"));
-        eventually(&format!("cell {cell} serves"), has_it).await
+        WAIT.until_true(&format!("cell {cell} serves"), has_it).await
     };
     let cells = settled_cells(&client, &cluster).await?;
     let wiped = cells[0];
@@ -140,8 +142,10 @@ async fn lose_cells(fleet: &mut TestFleet) -> Result<()> {
     let cells = settled_cells(&client, &cluster).await?;
     ensure!(cells.len() == 3 && !cells.contains(&dead), "{cells:?}");
     drop(paused);
-    eventually("the returned cell deletes its copy", async || Ok(!has_cluster_files(fleet, dead, &cluster)?))
-        .await?;
+    WAIT.until_true("the returned cell deletes its copy", async || {
+        Ok(!has_cluster_files(fleet, dead, &cluster)?)
+    })
+    .await?;
     run(fleet, &format!("cell resume cell-{dead}"))?;
 
     let survivor = direct_client(fleet, cells[2], &config)?;
@@ -171,15 +175,16 @@ async fn lose_cells(fleet: &mut TestFleet) -> Result<()> {
     ensure!(run(fleet, &recover).is_err(), "recovery must fail while the cell is running");
     fleet.kill()?;
     drop(paused);
-    eventually("the cluster is recovered", async || Ok(run(fleet, &recover)?.contains("in epoch 1"))).await?;
+    WAIT.until_true("the cluster is recovered", async || Ok(run(fleet, &recover)?.contains("in epoch 1")))
+        .await?;
     // The old members restart too, and would form a majority.
     fleet.restart()?;
     let client = fleet.client()?;
     // The gateway's route file still lists them. A write that they acknowledged would be lost.
     let written =
         async || ApiClient::new(&config)?.create(CONFIG_MAPS, &config_map("after")).await.map(|_| true);
-    eventually("a write succeeds", written).await?;
-    eventually("there are three replicas again", async || {
+    WAIT.until_true("a write succeeds", written).await?;
+    WAIT.until_true("there are three replicas again", async || {
         Ok(settled_cells(&client, &cluster).await?.len() == 3)
     })
     .await?;
@@ -205,7 +210,7 @@ async fn recover_quorum_on_a_running_cell(
     let lost = [cells[0], cells[1]];
     let survivor = pid_of(fleet, cells[2])?;
     let paused = [PausedCell::cell(fleet, lost[0])?, PausedCell::cell(fleet, lost[1])?];
-    eventually("both cells are unreachable", async || {
+    WAIT.until_true("both cells are unreachable", async || {
         Ok(client.cells().await?.iter().filter(|cell| !cell.reachable).count() == 2)
     })
     .await?;
@@ -224,7 +229,7 @@ async fn recover_quorum_on_a_running_cell(
     ensure!(run(fleet, "fleet recover-quorum --yes")?.contains("recovered 1 cluster"));
     let written =
         async || ApiClient::new(config)?.create(CONFIG_MAPS, &config_map("online")).await.map(|_| true);
-    eventually("a write succeeds", written).await?;
+    WAIT.until_true("a write succeeds", written).await?;
     ensure!(names(&ApiClient::new(config)?).await?.contains("after") && pid_of(fleet, cells[2])? == survivor);
 
     // The old replicas start again together, and would form a majority.
@@ -259,10 +264,10 @@ async fn leaders_leave_a_draining_cell_and_return_after_resume() -> Result<()> {
         Ok(leaders.iter().sum::<u32>() == 6 && expected(&leaders))
     };
     let spread = |leaders: &[u32]| !leaders.contains(&0);
-    eventually("leaders are spread", async || leaders_match(spread).await).await?;
+    WAIT.until_true("leaders are spread", async || leaders_match(spread).await).await?;
     let output = run(&fleet, "cell drain cell-1 --leaders --timeout 90s")?;
     ensure!(output.contains("6 replicas and 0 leaders"), "{output}");
-    eventually("cell-1 has no leaders", async || leaders_match(|leaders| leaders[0] == 0).await).await?;
+    WAIT.until_true("cell-1 has no leaders", async || leaders_match(|leaders| leaders[0] == 0).await).await?;
     ensure!(run(&fleet, "cell list")?.contains("draining"));
 
     let zone = client.cells().await?[0].zone.clone();
@@ -270,7 +275,7 @@ async fn leaders_leave_a_draining_cell_and_return_after_resume() -> Result<()> {
     ensure!(forecast.contains("cell-1") && forecast.contains("replicas that move:  0"), "{forecast}");
     ensure!(run(&fleet, &format!("cell drain --zone {zone}")).is_err(), "it must ask first");
     run(&fleet, &format!("cell resume --zone {zone}"))?;
-    eventually("leaders are spread again", async || leaders_match(spread).await).await
+    WAIT.until_true("leaders are spread again", async || leaders_match(spread).await).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -283,7 +288,7 @@ async fn deleting_a_cluster_on_a_lost_cell_lists_leftovers_in_the_receipt() -> R
 
     let cell = settled_cells(&client, &cluster).await?[0];
     let paused = PausedCell::cell(&fleet, cell)?;
-    eventually("the cell is unreachable", async || {
+    WAIT.until_true("the cell is unreachable", async || {
         Ok(client.cells().await?.iter().any(|cell| !cell.reachable))
     })
     .await?;
@@ -294,7 +299,7 @@ async fn deleting_a_cluster_on_a_lost_cell_lists_leftovers_in_the_receipt() -> R
     run(&fleet, &format!("cell replace cell-{cell} --timeout 90s"))?;
     let receipts = || run(&fleet, "cluster receipt list --org acme -o json");
     fleet.with_diagnostics(
-        eventually("there is a receipt", async || Ok(receipts()?.contains("blue"))).await,
+        WAIT.until_true("there is a receipt", async || Ok(receipts()?.contains("blue"))).await,
     )?;
     let output = receipts()?;
     ensure!(
@@ -304,7 +309,7 @@ async fn deleting_a_cluster_on_a_lost_cell_lists_leftovers_in_the_receipt() -> R
     ensure!(!output.contains("\"replica\"") && !backup_dir.exists(), "{output}");
 
     drop(paused);
-    eventually("nothing is left", async || {
+    WAIT.until_true("nothing is left", async || {
         Ok(!has_cluster_files(&fleet, cell, &cluster)? && !backup_dir.exists())
     })
     .await
@@ -336,7 +341,8 @@ async fn delete_and_recover(fleet: &mut TestFleet) -> Result<()> {
     }
     client.delete_token(&token.token.id).await?;
     run(fleet, &format!("cell drain cell-{} --timeout 90s", cells[0]))?;
-    eventually("the replica has left", async || Ok(!has_cluster_files(fleet, cells[0], &cluster)?)).await?;
+    WAIT.until_true("the replica has left", async || Ok(!has_cluster_files(fleet, cells[0], &cluster)?))
+        .await?;
     fleet.stop()?;
     fleet.restart()?;
     ensure!(
@@ -356,7 +362,7 @@ async fn delete_and_recover(fleet: &mut TestFleet) -> Result<()> {
     ensure!(run(fleet, "cluster list --deleted --org acme")?.contains(&cluster.id.to_string()));
     ensure!(run(fleet, "cluster recover blue --org acme --name old")?.contains(&cluster.id.to_string()));
     let api = ApiClient::new(&config)?;
-    eventually("the old kubeconfig works", async || {
+    WAIT.until_true("the old kubeconfig works", async || {
         Ok(api.get(&format!("{CONFIG_MAPS}/kept")).await.is_ok())
     })
     .await?;
@@ -396,17 +402,6 @@ impl Drop for PausedCell {
 
 pub(super) fn run(fleet: &TestFleet, command: &str) -> Result<String> {
     fleet.roadstead(&command.split(' ').collect::<Vec<_>>())
-}
-
-pub(super) async fn eventually(description: &str, condition: impl AsyncFn() -> Result<bool>) -> Result<()> {
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
-        match condition().await {
-            Ok(true) => return Ok(()),
-            other => ensure!(Instant::now() < deadline, "timed out waiting until {description}: {other:?}"),
-        }
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
 }
 
 /// Waits until the cluster has no running operation, and returns the numbers of its cells.

@@ -10,7 +10,7 @@ use dev_testkit::{ApiClient, FleetOptions, Kubeconfig, TestFleet, spawn_child, s
 use fleet_model::Cluster;
 use serde_json::Value;
 
-use crate::replicas::membership::{PausedCell, eventually, run, settled_cells};
+use crate::replicas::membership::{PausedCell, WAIT, run, settled_cells};
 use crate::replicas::{
     CONFIG_MAPS, api_address, config_map, config_path, create, direct_client, kubeconfig, names,
 };
@@ -44,7 +44,7 @@ async fn restore_two_of_three(fleet: &mut TestFleet) -> Result<()> {
     wait_for_status(fleet, "cell-3: this replica differed from the majority").await?;
     wait_for_status(fleet, "its backup is paused").await?;
     for cell in 1..=3 {
-        eventually("every replica has the majority's state", async || {
+        WAIT.until_true("every replica has the majority's state", async || {
             let names = names(&direct_client(fleet, cell, &config)?).await?;
             Ok(names.contains("new-4") && !names.contains("lost-0"))
         })
@@ -62,7 +62,7 @@ async fn restore_two_of_three(fleet: &mut TestFleet) -> Result<()> {
     fleet.restart()?;
 
     // The copy outlasts a restart and a move, until the operator has reviewed it.
-    eventually("the cluster shrinks", async || {
+    WAIT.until_true("the cluster shrinks", async || {
         run(fleet, "cluster update blue --org acme --replicas 1").map(|_| true)
     })
     .await?;
@@ -73,8 +73,8 @@ async fn restore_two_of_three(fleet: &mut TestFleet) -> Result<()> {
     let copy = cell_directory(fleet, 3).join(format!("store/damaged/{}/1", cluster.id));
     ensure!(copy.exists(), "the move has erased the copy");
 
-    eventually("the state is accepted", async || run(fleet, ACCEPT_STATE).map(|_| true)).await?;
-    eventually("the copy is erased", async || Ok(!copy.exists())).await?;
+    WAIT.until_true("the state is accepted", async || run(fleet, ACCEPT_STATE).map(|_| true)).await?;
+    WAIT.until_true("the copy is erased", async || Ok(!copy.exists())).await?;
     let api = ApiClient::new(&config)?;
     check_continues_after(fleet, &cluster, &api, lost_revision).await
 }
@@ -124,7 +124,7 @@ async fn restore_single_replica(fleet: &mut TestFleet) -> Result<()> {
         wait_for_status(fleet, "continue from the backup with `roadstead fleet cluster rebuild`").await?;
 
         run(fleet, command)?;
-        eventually(command, async || Ok(names(&api).await?.contains("lost-9") == has_writes)).await?;
+        WAIT.until_true(command, async || Ok(names(&api).await?.contains("lost-9") == has_writes)).await?;
         if command != report_only {
             check_continues_after(fleet, &cluster, &api, lost_revision).await?;
         }
@@ -146,7 +146,7 @@ async fn return_after_recovery(fleet: &mut TestFleet) -> Result<()> {
     wait_for_backup(fleet, &cluster, revision).await?;
 
     let paused = [PausedCell::cell(fleet, 1)?, PausedCell::cell(fleet, 2)?];
-    eventually("both cells are unreachable", async || {
+    WAIT.until_true("both cells are unreachable", async || {
         Ok(client.cells().await?.iter().filter(|cell| !cell.reachable).count() == 2)
     })
     .await?;
@@ -169,7 +169,7 @@ async fn return_after_recovery(fleet: &mut TestFleet) -> Result<()> {
 
     std::fs::remove_file(&backup)?;
     std::fs::rename(&hidden, &backup)?;
-    eventually("the old half stops", async || Ok(names(&api).await.is_err())).await?;
+    WAIT.until_true("the old half stops", async || Ok(names(&api).await.is_err())).await?;
     drop(old_half);
 
     // Only the leader has looked for its notice so far. The follower finds its own when it starts.
@@ -236,7 +236,7 @@ async fn a_hibernated_cluster_renews_a_backup_that_was_rolled_back() -> Result<(
     wait_for_backup(&fleet, &cluster, revision).await?;
 
     // The replicas wake each other while they close, which also renews the backup.
-    eventually("a cell notices the old backup", async || {
+    WAIT.until_true("a cell notices the old backup", async || {
         let is_noticed = fleet.logs().contains("the backup is older than the hibernated cluster");
         if !is_noticed && std::fs::read(&manifest)? != old_manifest {
             std::fs::write(&manifest, &old_manifest)?;
@@ -258,7 +258,8 @@ async fn check_old_half_is_stopped(fleet: &TestFleet, config: &Kubeconfig) -> Re
     for cell in [1, 2] {
         // The port accepts connections early, and the cell handles them once it has opened its replicas.
         let address = api_address(fleet, cell)?;
-        eventually("the cell listens", async || Ok(std::net::TcpStream::connect(address).is_ok())).await?;
+        WAIT.until_true("the cell listens", async || Ok(std::net::TcpStream::connect(address).is_ok()))
+            .await?;
         let read = direct_client(fleet, cell, config)?.get(&format!("{CONFIG_MAPS}?resourceVersion=0")).await;
         ensure!(read.is_err(), "cell {cell} serves its old replica");
     }
@@ -276,7 +277,7 @@ async fn check_continues_after(
     let windows = fleet.client()?.restore_points(&cluster.organization, cluster.id).await?.windows;
     ensure!(windows.is_sorted_by(|a, b| a.last.revision < b.first.revision), "{windows:?}");
     api.get(&format!("/history/{lost_revision}{CONFIG_MAPS}/lost-2")).await?;
-    eventually("the findings end", async || Ok(!status(fleet).await?.contains("accept-state"))).await
+    WAIT.until_true("the findings end", async || Ok(!status(fleet).await?.contains("accept-state"))).await
 }
 
 /// Cells that run without a manager and without the other cells, until this is dropped.
@@ -318,7 +319,7 @@ fn copy_directory(fleet: &TestFleet, cell: u8, from: &str, to: &str) -> Result<(
 
 /// Creates ConfigMaps once the cluster serves, and returns the last revision.
 async fn write(api: &ApiClient, prefix: &str, count: usize) -> Result<u64> {
-    eventually("the cluster serves", async || names(api).await.map(|_| true)).await?;
+    WAIT.until_true("the cluster serves", async || names(api).await.map(|_| true)).await?;
     let mut created = Value::Null;
     for number in 0..count {
         created = api.create(CONFIG_MAPS, &config_map(&format!("{prefix}-{number}"))).await?;
@@ -327,7 +328,7 @@ async fn write(api: &ApiClient, prefix: &str, count: usize) -> Result<u64> {
 }
 
 async fn wait_for_backup(fleet: &TestFleet, cluster: &Cluster, revision: u64) -> Result<()> {
-    eventually("the backup has the writes", async || {
+    WAIT.until_true("the backup has the writes", async || {
         let points = fleet.client()?.restore_points(&cluster.organization, cluster.id).await?;
         Ok(points.windows.last().is_some_and(|window| window.last.revision >= revision))
     })
@@ -339,7 +340,7 @@ async fn status(fleet: &TestFleet) -> Result<String> {
 }
 
 async fn wait_for_status(fleet: &TestFleet, expected: &str) -> Result<()> {
-    eventually(expected, async || {
+    WAIT.until_true(expected, async || {
         let status = status(fleet).await?;
         ensure!(status.contains(expected), "{status}");
         Ok(true)

@@ -4,7 +4,7 @@ use anyhow::{Context, Result, ensure};
 use dev_testkit::{ApiClient, FleetOptions, TestFleet};
 use fleet_model::version::{BuildVersion, TEST_OVERRIDE_VARIABLE};
 
-use super::membership::{PausedCell, eventually, run, settled_cells};
+use super::membership::{PausedCell, WAIT, run, settled_cells};
 use super::{CONFIG_MAPS, config_map, create, direct_client, kubeconfig, names};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -25,7 +25,7 @@ async fn create_during_outage(fleet: &TestFleet) -> Result<()> {
     ensure!(cluster.replicas == 3 && cluster.cells.len() == 2, "{cluster:?}");
     let config = kubeconfig(&client, &cluster).await?;
     ApiClient::new(&config)?.create(CONFIG_MAPS, &config_map("early")).await?;
-    eventually("the missing replica is shown", async || {
+    WAIT.until_true("the missing replica is shown", async || {
         Ok(client.rebalance_status().await?.blocked.iter().any(|line| line.starts_with("blue of acme")))
     })
     .await?;
@@ -35,12 +35,16 @@ async fn create_during_outage(fleet: &TestFleet) -> Result<()> {
     ensure!(client.check_cell_stop(&first).await?.without_quorum == 1);
 
     drop(paused);
-    eventually("there are three replicas", async || Ok(settled_cells(&client, &cluster).await?.len() == 3))
-        .await?;
+    WAIT.until_true("there are three replicas", async || {
+        Ok(settled_cells(&client, &cluster).await?.len() == 3)
+    })
+    .await?;
     ensure!(names(&direct_client(fleet, 3, &config)?).await?.contains("early"));
-    eventually("any cell may stop", async || Ok(client.check_cell_stop(&first).await? == Default::default()))
-        .await?;
-    eventually("nothing waits", async || Ok(client.rebalance_status().await?.waiting == 0)).await
+    WAIT.until_true("any cell may stop", async || {
+        Ok(client.check_cell_stop(&first).await? == Default::default())
+    })
+    .await?;
+    WAIT.until_true("nothing waits", async || Ok(client.rebalance_status().await?.waiting == 0)).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -70,9 +74,10 @@ async fn fill_empty_cell(fleet: &TestFleet) -> Result<()> {
         let counts: Vec<u32> = client.cells().await?.iter().map(|cell| cell.clusters).collect();
         Ok(status.message == message && status.changing == 0 && counts == expected)
     };
-    eventually("rebalancing is paused", async || has_settled("paused by the operator", [6, 0]).await).await?;
+    WAIT.until_true("rebalancing is paused", async || has_settled("paused by the operator", [6, 0]).await)
+        .await?;
     run(fleet, "fleet rebalance --resume")?;
-    eventually("the cells are balanced", async || has_settled("balanced", [4, 2]).await)
+    WAIT.until_true("the cells are balanced", async || has_settled("balanced", [4, 2]).await)
         .await
         .context("a cell receives replicas only if 20 % of its memory is free")
 }
@@ -99,14 +104,14 @@ fn a_finalized_format_refuses_the_previous_version() -> Result<()> {
     fleet.with_diagnostics(run(&fleet, &rollback))?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let finalized = async || Ok(run(&fleet, "fleet finalize")?.contains(&format!("format {next_format}")));
-    fleet.with_diagnostics(runtime.block_on(eventually("all members have reported", finalized)))?;
+    fleet.with_diagnostics(runtime.block_on(WAIT.until_true("all members have reported", finalized)))?;
     let error = run(&fleet, &rollback).err().context("the rollback was planned")?;
     ensure!(error.to_string().contains("cannot read data format"), "{error}");
     let recorded = async || {
         Ok(std::fs::read_to_string(fleet.data().join("cells/cell-1/format"))?.trim()
             == next_format.to_string())
     };
-    runtime.block_on(eventually("the cell records the format", recorded))?;
+    runtime.block_on(WAIT.until_true("the cell records the format", recorded))?;
 
     fleet.stop()?;
     fleet.set_env(Vec::new());

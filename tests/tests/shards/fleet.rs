@@ -22,8 +22,8 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
+use super::WAIT;
 use super::bucket::VersionedBucket;
-use super::eventually;
 
 pub(super) const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 
@@ -64,7 +64,7 @@ impl TestCluster {
         let args = format!("{name} --org {organization}");
         let create = format!("cluster create {args} --replicas {replicas} -o json");
         let created: Value =
-            serde_json::from_str(&eventually("a new cluster", async || run(&create)).await?)?;
+            serde_json::from_str(&WAIT.until_ok("a new cluster", async || run(&create)).await?)?;
         let id = created["id"].as_str().context("no ID")?.parse()?;
 
         let kubeconfig = Kubeconfig::parse(&run(&format!("cluster kubeconfig --certificate {args}"))?)?;
@@ -82,7 +82,7 @@ impl TestCluster {
 
     /// Waits until the cluster serves, and returns the names of its ConfigMaps.
     pub(super) async fn config_maps(&self) -> Result<Vec<String>> {
-        let list = eventually(&self.args, async || self.api.get(CONFIG_MAPS).await).await?;
+        let list = WAIT.until_ok(&self.args, async || self.api.get(CONFIG_MAPS).await).await?;
         let items = list["items"].as_array().context("no items")?;
         Ok(items.iter().filter_map(|item| Some(item["metadata"]["name"].as_str()?.to_owned())).collect())
     }
@@ -146,7 +146,7 @@ impl ShardedFleet {
 
     pub(super) async fn start_manager(&self) -> Result<()> {
         self.spawn("manager", "manager run --config manager.yaml")?;
-        eventually("the manager", async || self.run("fleet members")).await.map(drop)
+        WAIT.until_ok("the manager", async || self.run("fleet members")).await.map(drop)
     }
 
     /// Deletes the database of the stopped manager, recovers it from the bucket with `options`, and starts the manager.
@@ -166,7 +166,7 @@ impl ShardedFleet {
         self.add_member("cell", name, &format!("--zone {zone} --shard {shard}"), config)?;
 
         let client = self.client()?;
-        eventually(name, async || {
+        WAIT.until_ok(name, async || {
             let cells = client.cells().await?;
             cells
                 .iter()
@@ -265,13 +265,14 @@ impl ShardedFleet {
 
     /// Creates a ConfigMap, and waits until the backup has it.
     pub(super) async fn write(&self, cluster: &TestCluster) -> Result<BackedUpWrite> {
-        let created =
-            eventually("a write", async || cluster.api.create(CONFIG_MAPS, &new_config_map()).await).await?;
+        let created = WAIT
+            .until_ok("a write", async || cluster.api.create(CONFIG_MAPS, &new_config_map()).await)
+            .await?;
         let field = |name: &str| created["metadata"][name].as_str().with_context(|| format!("no {name}"));
         let name = field("name")?.to_owned();
         let revision: u64 = field("resourceVersion")?.parse()?;
 
-        eventually("the backup", async || {
+        WAIT.until_ok("the backup", async || {
             let windows = self.json(&format!("cluster restore-points {}", cluster.args))?;
             let last =
                 windows["items"].as_array().and_then(|items| items.last()?["last"]["revision"].as_u64());
@@ -283,7 +284,7 @@ impl ShardedFleet {
     }
 
     pub(super) async fn wait_for_journal(&self) -> Result<()> {
-        eventually("the journal", async || {
+        WAIT.until_ok("the journal", async || {
             let status = self.json("fleet recovery-status")?;
             ensure!(status["journal_pending_since"].is_null(), "{status}");
             Ok(())

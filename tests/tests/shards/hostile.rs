@@ -27,7 +27,7 @@ use tonic::codegen::http::uri::PathAndQuery;
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
 use tonic::{Code, Request, Status};
 
-use super::eventually;
+use super::WAIT;
 use super::fleet::{CONFIG_MAPS, ShardedFleet, TestCluster};
 use super::keys::KeyRing;
 
@@ -247,12 +247,13 @@ impl<'a> HostileCell<'a> {
         address: SocketAddr,
         victim: ClusterId,
     ) -> Result<()> {
-        let provider = eventually("a grant for the cell's own cluster", async || {
-            let provider = self.connect(address, cloud_interface::TLS_NAME, &self.cert_pem).await?;
-            call(&provider, &provider_method("ListLoadBalancers"), self.own.id.to_string()).await?;
-            Ok(provider)
-        })
-        .await?;
+        let provider = WAIT
+            .until_ok("a grant for the cell's own cluster", async || {
+                let provider = self.connect(address, cloud_interface::TLS_NAME, &self.cert_pem).await?;
+                call(&provider, &provider_method("ListLoadBalancers"), self.own.id.to_string()).await?;
+                Ok(provider)
+            })
+            .await?;
 
         // The provider validates these requests before it looks for a grant.
         let cluster_id = || victim.to_string();

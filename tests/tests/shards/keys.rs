@@ -6,7 +6,7 @@ use anyhow::{Context, Result};
 use aws_lc_rs::aead::{AES_256_GCM_SIV, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use base_ids::ClusterId;
 
-use super::eventually;
+use super::WAIT;
 use super::fleet::ShardedFleet;
 
 const KEY_BYTES: usize = 32;
@@ -27,7 +27,7 @@ impl KeyRing {
     /// Waits until a cell has saved the backup key of a cluster, and returns its generations.
     pub(super) async fn saved_by(fleet: &ShardedFleet, cell: &str, cluster: ClusterId) -> Result<KeyRing> {
         let path = fleet.path(&format!("{cell}/backup-keys/{cluster}"));
-        let wrapped = eventually("a saved backup key", async || Ok(fs::read(&path)?)).await?;
+        let wrapped = WAIT.until_ok("a saved backup key", async || Ok(fs::read(&path)?)).await?;
         let own_keys =
             KeyRing::from_text(&fs::read_to_string(fleet.path(&format!("{cell}/key-encryption.key")))?);
 

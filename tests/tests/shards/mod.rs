@@ -10,11 +10,12 @@ mod keys;
 mod moves;
 
 use std::fs::{self, File};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use base_ids::Slug;
-use dev_testkit::{Scenarios, poll_interval};
+use base_poll::Wait;
+use dev_testkit::Scenarios;
 
 use self::bucket::VersionedBucket;
 use self::fleet::{ShardedFleet, TestCluster, stdout_of};
@@ -22,6 +23,7 @@ use self::hostile::{HostileCell, Target};
 use self::moves::{MoveOrigin, follow_move, move_while_serving};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
+const WAIT: Wait = Wait::up_to(TIMEOUT);
 const PUBLIC_PREFIX: &str = "fleet/shards/public/";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -48,7 +50,7 @@ async fn attack_from_a_cell(fleet: &ShardedFleet) -> Result<()> {
     let own = sign_up_lands_in_the_shard_of_its_plan(fleet).await?;
     let written = fleet.write(&victim).await?;
     fleet.run("fleet backup")?;
-    eventually("a backup of every cluster", async || fleet.rehearse()).await?;
+    WAIT.until_ok("a backup of every cluster", async || fleet.rehearse()).await?;
 
     let hostile = HostileCell::take_over(fleet, "public-2", &own).await?;
     let targets = [
@@ -130,7 +132,7 @@ async fn fleet_is_recovered(
     fleet.bucket.ensure_empty(&purged.prefix("public")).context("a purged cluster has come back")?;
     fleet.add_cell("public-3", "public", "a").await?;
     ensure!(neighbor.config_maps().await?.contains(&written.name), "the neighbor lost data");
-    eventually("the end of the recovery", async || {
+    WAIT.until_ok("the end of the recovery", async || {
         let status = fleet.run("fleet recovery-status")?;
         ensure!(status.contains("clusters left to restore: 0"), "{status}");
         Ok(())
@@ -191,19 +193,21 @@ async fn compromised_shard_is_abandoned(fleet: &ShardedFleet, cluster: &TestClus
     cells.iter().try_for_each(|cell| fleet.kill(cell))?;
     fleet.bucket.run(&["destroy", "public", PUBLIC_PREFIX])?;
     for cell in cells {
-        eventually("a lost cell", async || fleet.run(&format!("cell replace {cell} --wait=false"))).await?;
-        eventually("a removed cell", async || fleet.run(&format!("cell remove {cell}"))).await?;
+        WAIT.until_ok("a lost cell", async || fleet.run(&format!("cell replace {cell} --wait=false")))
+            .await?;
+        WAIT.until_ok("a removed cell", async || fleet.run(&format!("cell remove {cell}"))).await?;
     }
     fleet.roll_back("--list-backups", time)?;
 
     fleet.run("fleet org move acme --shard default --wait=false")?;
-    eventually("the handover", async || {
+    WAIT.until_ok("the handover", async || {
         let status = fleet.json("fleet org shard acme")?;
         ensure!(status["clusters"][0]["phase"] == "verifying", "{status}");
         Ok(())
     })
     .await?;
-    eventually("the rebuild", async || fleet.run(&format!("fleet cluster rebuild {}", cluster.args))).await?;
+    WAIT.until_ok("the rebuild", async || fleet.run(&format!("fleet cluster rebuild {}", cluster.args)))
+        .await?;
     follow_move(fleet, "acme", None).await?;
 
     origin.check_arrival(fleet, cluster, "default").await?;
@@ -225,15 +229,4 @@ async fn database_returns_to_an_earlier_time(fleet: &ShardedFleet, cluster: &Tes
     let organizations = fleet.run("org list")?;
     ensure!(organizations.contains("globex") && !organizations.contains("intruder"), "{organizations}");
     fleet.write(cluster).await.map(drop)
-}
-
-/// Repeats `attempt` until it succeeds.
-async fn eventually<T>(description: &str, attempt: impl AsyncFn() -> Result<T>) -> Result<T> {
-    let started = Instant::now();
-    loop {
-        match attempt().await {
-            Err(_) if started.elapsed() < TIMEOUT => tokio::time::sleep(poll_interval(started)).await,
-            outcome => return outcome.with_context(|| format!("timed out waiting for {description}")),
-        }
-    }
 }

@@ -8,7 +8,7 @@ use anyhow::{Context, Result, ensure};
 use dev_testkit::{ApiClient, check_time};
 use fleet_model::shard::OrganizationShard;
 
-use super::eventually;
+use super::WAIT;
 use super::fleet::{CONFIG_MAPS, ShardedFleet, TestCluster, new_config_map};
 use super::keys::KeyRing;
 
@@ -37,15 +37,16 @@ impl MoveOrigin {
 
         // A follower saves a new generation some seconds after the leader.
         let manifest = fleet.bucket.read(&cluster.prefix(&shard), "manifest")?;
-        let keys = eventually("the current backup key", async || {
-            let keys = KeyRing::saved_by(fleet, cell.name.as_str(), cluster.id).await?;
-            ensure!(
-                keys.decrypts_manifest(cluster.id, &manifest),
-                "the saved key does not decrypt the manifest"
-            );
-            Ok(keys)
-        })
-        .await?;
+        let keys = WAIT
+            .until_ok("the current backup key", async || {
+                let keys = KeyRing::saved_by(fleet, cell.name.as_str(), cluster.id).await?;
+                ensure!(
+                    keys.decrypts_manifest(cluster.id, &manifest),
+                    "the saved key does not decrypt the manifest"
+                );
+                Ok(keys)
+            })
+            .await?;
         Ok(MoveOrigin {
             shard,
             replicas: cells.len(),
@@ -116,9 +117,9 @@ pub(super) async fn follow_move(
     let started = Instant::now();
     let mut interrupted_phases = Vec::new();
     loop {
-        let status =
-            eventually("the move's status", async || Ok(client.get::<OrganizationShard>(&path).await?))
-                .await?;
+        let status = WAIT
+            .until_ok("the move's status", async || Ok(client.get::<OrganizationShard>(&path).await?))
+            .await?;
         let Some(cluster) = status.clusters.first() else { break };
         ensure!(started.elapsed() < MOVE_TIMEOUT, "the move does not end: {status:?}");
 

@@ -11,6 +11,7 @@ use std::sync::{Arc, LazyLock, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context, Result, bail, ensure};
+use base_poll::Wait;
 use dev_testkit::{ApiClient, FleetOptions, TestFleet};
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -192,15 +193,8 @@ fn a_namespace_with_a_job_is_deleted_under_a_lowered_quota() -> Result<()> {
     let create_object = |path: &str, object: Value| RUNTIME.block_on(api.create(path, &object));
 
     let wait_until = |path: &str, condition: fn(&Value) -> bool| -> Result<()> {
-        let deadline = Instant::now() + Duration::from_secs(90);
-        loop {
-            let (_, found) = RUNTIME.block_on(api.call(Method::GET, path, None))?;
-            if condition(&found) {
-                return Ok(());
-            }
-            ensure!(Instant::now() < deadline, "{found}");
-            std::thread::sleep(Duration::from_millis(100));
-        }
+        let read = || Ok(RUNTIME.block_on(api.call(Method::GET, path, None))?.1);
+        Wait::up_to(Duration::from_secs(90)).every_ms(100).blocking_until(path, read, condition).map(drop)
     };
 
     create_object(MAPS, json!({"metadata": {"name": "large"}, "data": {"x": "x".repeat(1_040_000)}}))?;

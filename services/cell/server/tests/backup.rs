@@ -7,6 +7,7 @@ use base_clock::SystemClock;
 use base_ids::{CellId, ClusterId};
 use base_net::pki::Ca;
 use base_net::tasks::TaskGroup;
+use base_poll::Wait;
 use cell_server::Cell;
 use dev_testkit::{ApiClient, Kubeconfig, S3Server};
 use fleet_member::FleetLink;
@@ -281,14 +282,8 @@ fn start_s3() -> S3Server {
 }
 
 async fn eventually<T>(description: &str, attempt: impl AsyncFn() -> Option<T>) -> T {
-    let deadline = Instant::now() + Duration::from_secs(60);
-    loop {
-        if let Some(value) = attempt().await {
-            return value;
-        }
-        assert!(Instant::now() < deadline, "timed out waiting for {description}");
-        tokio::time::sleep(Duration::from_millis(200)).await;
-    }
+    let wait = Wait::up_to(Duration::from_secs(60)).every_ms(200);
+    wait.until_ok(description, async || attempt().await.ok_or_else(|| anyhow::anyhow!("none"))).await.unwrap()
 }
 
 fn revision(object: &Value) -> u64 {

@@ -2,12 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use api_machinery::Gvr;
 use async_trait::async_trait;
 use base_clock::{SharedClock, SystemClock};
 use base_ids::{ClusterId, NodePoolId};
+use base_poll::Wait;
 use cloud_controllers::{
     CloudControllerConfig, CloudControllerHandle, CloudLedger, CloudMetrics, CloudStatus, DeletedResource,
     DesiredCloudState, JoinTokens, LedgerEntry, LedgerError, LedgerPhase, MachinePhase, NodePoolSpec,
@@ -266,18 +267,22 @@ impl TestCluster {
     }
 
     async fn until(&self, description: &str, mut condition: impl FnMut(&TestCluster) -> bool) {
-        let deadline = Instant::now() + Duration::from_secs(20);
-        while !condition(self) {
-            self.boot();
-            assert!(
-                Instant::now() < deadline,
-                "{description}: timed out\n{:#?}\n{:#?}\n{:#?}\n{:?}",
+        let wait = Wait::up_to(Duration::from_secs(20)).every_ms(10).in_real_time();
+        let check = async || {
+            let is_done = condition(self);
+            if !is_done {
+                self.boot();
+            }
+            Ok(is_done)
+        };
+        if let Err(error) = wait.until_true(description, check).await {
+            panic!(
+                "{error}\n{:#?}\n{:#?}\n{:#?}\n{:?}",
                 self.status(),
                 self.ledger.entries.lock(),
                 self.cloud.machines(),
-                self.cloud.calls(),
+                self.cloud.calls()
             );
-            tokio::time::sleep(Duration::from_millis(10)).await;
         }
     }
 

@@ -6,9 +6,10 @@
 //! Not here: load balancer traffic and the software on a machine, which only some providers can test.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use base_ids::ClusterId;
+use base_poll::Wait;
 use futures::future::LocalBoxFuture;
 
 use crate::CloudError;
@@ -81,14 +82,8 @@ impl SuiteHarness {
     }
 
     async fn until<T>(&self, description: &str, mut check: impl AsyncFnMut() -> Result<T, String>) -> T {
-        let deadline = Instant::now() + self.timeout;
-        loop {
-            match check().await {
-                Ok(value) => return value,
-                Err(reason) if Instant::now() > deadline => panic!("{description}: {reason}"),
-                Err(_) => tokio::time::sleep(Duration::from_millis(50)).await,
-            }
-        }
+        let wait = Wait::up_to(self.timeout).every_ms(50).in_real_time();
+        wait.until_ok(description, async || check().await.map_err(anyhow::Error::msg)).await.unwrap()
     }
 
     async fn wait_until_machine_deleted(&self, cluster: ClusterId, id: &str) {

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use base_clock::SystemClock;
 use base_ids::ClusterId;
 use base_net::tasks::TaskGroup;
+use base_poll::Wait;
 use cloud_interface::suite::{self, SuiteHarness};
 use cloud_interface::{
     CloudError, CloudLoadBalancer, CloudProvider, HealthCheck, LoadBalancerListener, LoadBalancerSpec,
@@ -518,26 +519,17 @@ async fn namespaces(prefix: &str) -> usize {
 
 /// Waits until a machine has recorded `count` boots in `file`, and returns the process ID of each.
 async fn until_booted(file: &std::path::Path, count: usize) -> Vec<String> {
-    let deadline = Instant::now() + Duration::from_secs(30);
-    loop {
-        let text = std::fs::read_to_string(file).unwrap_or_default();
-        if text.lines().count() == count {
-            return text.lines().map(str::to_owned).collect();
-        }
-        assert!(Instant::now() < deadline, "expected {count} boots: {text:?}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    let wait = Wait::up_to(Duration::from_secs(30)).every_ms(50);
+    let read = async || Ok(std::fs::read_to_string(file).unwrap_or_default());
+    let text = wait.until(&format!("{count} boots"), read, |text| text.lines().count() == count).await;
+    text.unwrap().lines().map(str::to_owned).collect()
 }
 
 async fn until_running(local: &LocalProvider, cluster: ClusterId, count: usize) -> Vec<Machine> {
-    let deadline = Instant::now() + Duration::from_secs(30);
-    loop {
-        let machines = local.list_machines(cluster).await.unwrap();
-        let running = machines.iter().all(|item| item.state == MachineState::Running);
-        if machines.len() == count && running {
-            return machines;
-        }
-        assert!(Instant::now() < deadline, "{machines:?}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    let wait = Wait::up_to(Duration::from_secs(30)).every_ms(50);
+    let read = async || Ok(local.list_machines(cluster).await.unwrap());
+    let is_running = |machine: &Machine| machine.state == MachineState::Running;
+    wait.until("the machines run", read, |all| all.len() == count && all.iter().all(is_running))
+        .await
+        .unwrap()
 }

@@ -3,10 +3,11 @@
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use api_machinery::json::{items, text};
+use base_poll::Wait;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use client_rest::ManagerClient;
@@ -22,20 +23,8 @@ pub const ORGANIZATION: &str = "acme";
 const WAIT_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Repeats `check` until it succeeds, and returns its last error after [`WAIT_TIMEOUT`].
-pub async fn eventually<T>(mut check: impl AsyncFnMut() -> Result<T>) -> Result<T> {
-    let started = Instant::now();
-    loop {
-        match check().await {
-            Ok(value) => return Ok(value),
-            Err(error) if started.elapsed() > WAIT_TIMEOUT => return Err(error),
-            Err(_) => {
-                tokio::time::sleep(
-                    (started.elapsed() / 5).clamp(Duration::from_millis(100), Duration::from_secs(2)),
-                )
-                .await
-            }
-        }
-    }
+pub async fn eventually<T>(check: impl AsyncFnMut() -> Result<T>) -> Result<T> {
+    Wait::up_to(WAIT_TIMEOUT).until_ok("the check passes", check).await
 }
 
 pub fn parse_documents(text: &str) -> Result<Vec<Value>> {

@@ -14,6 +14,7 @@ use std::process::Command;
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::{Duration, Instant};
 
+use base_poll::Wait;
 use nix::sched::{CloneFlags, setns, unshare};
 
 /// Timeout for events that are expected. It can be long, because only a failing test waits for all of it.
@@ -29,11 +30,8 @@ static NEXT_PORT: AtomicU16 = AtomicU16::new(20_000);
 /// Polls `condition` every 10 ms until it returns true. Panics with `description` after [`TEST_TIMEOUT`].
 #[track_caller]
 pub fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = Instant::now() + TEST_TIMEOUT;
-    while !condition() {
-        assert!(Instant::now() < deadline, "timed out after {TEST_TIMEOUT:?} waiting until: {description}");
-        std::thread::sleep(Duration::from_millis(10));
-    }
+    let wait = Wait::up_to(TEST_TIMEOUT).every_ms(10);
+    wait.blocking_until(description, || Ok(condition()), |is_done| *is_done).unwrap();
 }
 
 /// A network namespace that acts as a node, pod or router. It forwards IPv4 and IPv6 packets.

@@ -4,9 +4,10 @@ use std::io::Write;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Result, bail};
+use base_poll::Wait;
 
 /// Runs `kubectl` with one kubeconfig and its own discovery cache.
 #[derive(Debug, Clone)]
@@ -80,20 +81,8 @@ impl Kubectl {
 
     /// Repeats a command until it succeeds and its output contains `expected`, or until `timeout`.
     pub fn wait_for_output(&self, args: &str, expected: &str, timeout: Duration) -> Result<String> {
-        let started = Instant::now();
-        loop {
-            let output = self.run(args)?;
-            if output.success && output.stdout.contains(expected) {
-                return Ok(output.stdout);
-            }
-            if started.elapsed() > timeout {
-                bail!(
-                    "`kubectl {args}` did not print {expected:?} within {timeout:?}; last output:\n{}{}",
-                    output.stdout,
-                    output.stderr
-                );
-            }
-            std::thread::sleep(crate::poll_interval(started));
-        }
+        let goal = format!("`kubectl {args}` prints {expected:?}");
+        let is_done = |output: &CommandOutput| output.success && output.stdout.contains(expected);
+        Ok(Wait::up_to(timeout).blocking_until(&goal, || self.run(args), is_done)?.stdout)
     }
 }

@@ -39,7 +39,7 @@ pub use scenarios::Scenarios;
 pub use smtp::SmtpServer;
 pub use tenant_outbound::testing::FakeIssuer;
 pub use terraform::{PROVIDER_SOURCE, TerraformWorkspace};
-pub use time_limits::{check_time, has_exact_limits, poll_interval, time_limit};
+pub use time_limits::{check_time, has_exact_limits, time_limit};
 pub use tools::{tool, tool_path};
 pub use transcript::{Transcript, TranscriptRunner};
 pub use webhook::WebhookServer;

@@ -5,9 +5,10 @@ use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail};
+use base_poll::Wait;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, User};
 use tempfile::TempDir;
@@ -113,20 +114,15 @@ impl TestPostgres {
     }
 
     fn wait_until_ready(&mut self) -> Result<()> {
-        let deadline = Instant::now() + START_TIMEOUT;
-        loop {
+        let wait = Wait::up_to(START_TIMEOUT).every_ms(50);
+        let probe = || {
             if let Some(status) = self.child.try_wait()? {
-                bail!("postgres exited with {status}\n{}", self.log());
+                bail!("postgres exited with {status}");
             }
-            let readiness = self.program("pg_isready").arg("--quiet").status()?;
-            if readiness.success() {
-                return Ok(());
-            }
-            if Instant::now() > deadline {
-                bail!("postgres is not ready after {START_TIMEOUT:?}\n{}", self.log());
-            }
-            std::thread::sleep(Duration::from_millis(50));
-        }
+            Ok(self.program("pg_isready").arg("--quiet").status()?)
+        };
+        let readiness = wait.blocking_until("postgres is ready", probe, |status| status.success());
+        readiness.map(drop).with_context(|| self.log())
     }
 
     fn log(&self) -> String {

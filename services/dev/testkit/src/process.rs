@@ -87,7 +87,7 @@ pub fn stdout_of(command: &mut Command) -> Result<String> {
 #[cfg(test)]
 mod tests {
     use std::io::{BufRead, BufReader};
-    use std::time::{Duration, Instant};
+    use std::time::Duration;
 
     use nix::sys::signal::kill;
     use nix::unistd::Pid;
@@ -97,11 +97,8 @@ mod tests {
     const INSIDE: &str = "ROADSTEAD_TEST_BOUND";
 
     fn wait_for_exit(pid: i32) {
-        let deadline = Instant::now() + Duration::from_secs(10);
-        while !has_exited(pid) {
-            assert!(Instant::now() < deadline, "{pid} is still running");
-            std::thread::sleep(Duration::from_millis(20));
-        }
+        let wait = base_poll::Wait::up_to(Duration::from_secs(10)).every_ms(20);
+        wait.blocking_until(&format!("{pid} exits"), || Ok(has_exited(pid)), |is_done| *is_done).unwrap();
     }
 
     #[test]

@@ -3,7 +3,7 @@
 //! A debug build that shares two cores with other tests gets five times the promised limits. Set
 //! `ROADSTEAD_EXACT_LIMITS` on an idle machine to check the limits themselves.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
 
@@ -25,10 +25,4 @@ pub fn check_time(label: &str, actual: Duration, promised: Duration) -> Result<(
     println!("{label}: {actual:.2?} (promised: {promised:?})");
     ensure!(actual <= time_limit(promised), "{label} took {actual:?}");
     Ok(())
-}
-
-/// Returns the pause before the next attempt of a wait that began at `started`. A run of kubectl or of the CLI costs
-/// about 100 ms of CPU time, which the fleet needs, so a long wait polls less often.
-pub fn poll_interval(started: Instant) -> Duration {
-    (started.elapsed() / 8).clamp(Duration::from_millis(200), Duration::from_secs(1))
 }

@@ -9,6 +9,7 @@ use base_handover::HandoverListener;
 use base_handover::preamble::{self, Preamble};
 use base_handover::probe::{ProbeRequest, ProbeResponse};
 use base_net::tls::UNRECOGNIZED_NAME;
+use base_poll::Wait;
 use fleet_model::fleet::{FleetRole, FleetSettings};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
@@ -75,12 +76,8 @@ async fn expect_closed(stream: &mut TcpStream) {
 }
 
 async fn wait_for_stats(gateway: &Gateway, condition: impl Fn(&GatewayStats) -> bool) {
-    soon(async {
-        while !condition(&gateway.stats()) {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    })
-    .await;
+    let wait = Wait::up_to(TEST_TIMEOUT).every_ms(5);
+    wait.until("the statistics match", async || Ok(gateway.stats()), condition).await.unwrap();
 }
 
 /// Responds to health checks, and passes all other connections to the test.

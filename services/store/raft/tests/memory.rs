@@ -3,11 +3,12 @@
 use std::alloc::System;
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use base_fair_cpu::TenantShare;
 use base_ids::ClusterId;
 use base_memory::{AccountingAllocator, MemoryAccount};
+use base_poll::Wait;
 use store_mvcc::{KeyPrecondition, KeySpace, KeySpaceLimits, StoreKey, WriteCommand, WriteOp};
 use store_raft::ShareProvider;
 
@@ -32,11 +33,11 @@ impl ShareProvider for NewShares {
 
 async fn wait_for_charge(case: &str, space: &KeySpace, expected: Range<u64>) {
     let account = space.memory().expect("an account");
-    let deadline = Instant::now() + Duration::from_secs(30);
-    while !expected.contains(&account.allocated_bytes()) {
-        assert!(Instant::now() < deadline, "{case}: {} is not in {expected:?}", account.allocated_bytes());
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+    let goal = format!("{case}: the charge is in {expected:?}");
+    let wait = Wait::up_to(Duration::from_secs(30)).every_ms(5);
+    wait.until(&goal, async || Ok(account.allocated_bytes()), |bytes| expected.contains(bytes))
+        .await
+        .unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use crate::support::{TestCluster, TestResponse, cluster_with_pki};
 use base_clock::SystemClock;
+use base_poll::Wait;
 use dev_fakes::wardle::{VERSION, WardleServer};
 use hyper_util::rt::TokioIo;
 use serde_json::{Value, json};
@@ -50,20 +51,16 @@ async fn get(cluster: &TestCluster, path: &str, accept: &str) -> TestResponse {
 }
 
 async fn wait_for_available_condition(cluster: &TestCluster, expected: &str) {
-    let mut condition = String::new();
-    for _ in 0..1200 {
+    let read = async || {
         let service = get(cluster, WARDLE_API_SERVICE, "").await.json();
         let conditions = service["status"]["conditions"].as_array().cloned().unwrap_or_default();
         let available =
             conditions.iter().find(|entry| entry["type"] == "Available").cloned().unwrap_or_default();
         let text = |name: &str| available[name].as_str().unwrap_or_default().to_owned();
-        condition = format!("{} {}: {}", text("status"), text("reason"), text("message"));
-        if condition.starts_with(expected) {
-            return;
-        }
-        tokio::time::sleep(Duration::from_millis(25)).await;
-    }
-    panic!("expected condition {expected:?}, got {condition:?}");
+        Ok(format!("{} {}: {}", text("status"), text("reason"), text("message")))
+    };
+    let wait = Wait::up_to(Duration::from_secs(30)).every_ms(25);
+    wait.until(expected, read, |condition| condition.starts_with(expected)).await.unwrap();
 }
 
 #[tokio::test]

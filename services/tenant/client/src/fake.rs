@@ -15,6 +15,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use api_machinery::{Document, Gvr, Object, Status, StatusReason};
 use async_trait::async_trait;
 use base_clock::{SharedClock, rfc3339};
+use base_poll::Wait;
 use futures::StreamExt;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
@@ -691,11 +692,6 @@ impl base_clock::Clock for TokioClock {
 /// # Panics
 /// Panics with `description` on timeout.
 pub async fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
-    for _ in 0..6000 {
-        if condition() {
-            return;
-        }
-        tokio::time::sleep(std::time::Duration::from_millis(10)).await;
-    }
-    panic!("timed out waiting until: {description}");
+    let wait = Wait::up_to(std::time::Duration::from_secs(60)).every_ms(10);
+    wait.assert(description, async || condition()).await;
 }

@@ -18,8 +18,8 @@ use rand::prelude::*;
 use reqwest::Method;
 use serde_json::{Value, json};
 
+use crate::faults::WAIT;
 use crate::faults::cells::{ALL_CELLS, TestCells, others, with_cells};
-use crate::faults::eventually;
 use history::PodHistory;
 
 const CORE: &str = "/api/v1/namespaces/default";
@@ -36,14 +36,14 @@ fn workloads_converge_through_restarts_and_leader_changes() -> Result<()> {
         let replicas = ALL_CELLS.iter().map(|cell| cells.api(*cell)).collect::<Result<_>>()?;
         let api = SoakClient { replicas, current: Cell::new(0) };
         let history = PodHistory::default();
-        let start = eventually("there is a revision", async || api.revision().await).await?;
+        let start = WAIT.until_ok("there is a revision", async || api.revision().await).await?;
         let soak = async {
             workloads::prepare(&api).await?;
             edit_under_faults(cells, &api, Duration::from_secs(seconds)).await?;
-            eventually("all workloads have converged", async || workloads::check_converged(&api).await)
+            WAIT.until_ok("all workloads have converged", async || workloads::check_converged(&api).await)
                 .await?;
-            eventually("nothing is left", async || workloads::clear(&api).await).await?;
-            eventually("the history is complete", async || history.check_complete()).await
+            WAIT.until_ok("nothing is left", async || workloads::clear(&api).await).await?;
+            WAIT.until_ok("the history is complete", async || history.check_complete()).await
         };
         tokio::select! {
             outcome = soak => outcome?,
@@ -74,7 +74,7 @@ async fn edit_under_faults(cells: &mut TestCells, api: &SoakClient, time: Durati
         let restarts = faults % 2 == 0;
         if restarts { cells.kill(leader) } else { cells.signal(leader, Signal::SIGSTOP) }?;
         workloads::edit(api, &mut random).await?;
-        eventually("another cell is the leader", async || {
+        WAIT.until_ok("another cell is the leader", async || {
             (cells.leader().await? != leader).then_some(()).context("none")
         })
         .await?;

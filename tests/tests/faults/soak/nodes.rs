@@ -7,7 +7,7 @@ use futures::future::join_all;
 use serde_json::{Value, json};
 
 use super::{CORE, SoakClient, is_deleting, name};
-use crate::faults::eventually;
+use crate::faults::WAIT;
 
 pub const NODES: usize = 3;
 
@@ -20,7 +20,7 @@ async fn report_node_status(api: &SoakClient) -> Result<()> {
         let ready = json!({"type": "Ready", "status": "True", "lastHeartbeatTime": format!("{year}-01-01T00:00:00Z")});
         let status = json!({"status": {"capacity": {"cpu": "8", "pods": "110"}, "allocatable": {"cpu": "8", "pods": "110"}, "conditions": [ready]}});
         for index in 0..NODES {
-            eventually("a node reports", async || {
+            WAIT.until_ok("a node reports", async || {
                 api.create("/api/v1/nodes", &json!({"metadata": {"name": format!("n{index}")}})).await?;
                 api.patch(&format!("/api/v1/nodes/n{index}/status"), &status).await
             })

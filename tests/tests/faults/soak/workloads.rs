@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::nodes::NODES;
 use super::{APPS, BATCH, CORE, SoakClient, is_deleting, name, number};
-use crate::faults::eventually;
+use crate::faults::WAIT;
 
 /// The pod quota of the workload `greedy`, which always requests more.
 pub const QUOTA: usize = 2;
@@ -32,7 +32,7 @@ pub async fn prepare(api: &SoakClient) -> Result<()> {
     let service = json!({"selector": {"app": "rolling"}, "ports": [{"port": 80}]});
     for (resource, spec) in [("resourcequotas", quota), ("services", service)] {
         let object = json!({"metadata": metadata, "spec": spec});
-        eventually(resource, async || api.create(&format!("{CORE}/{resource}"), &object).await).await?;
+        WAIT.until_ok(resource, async || api.create(&format!("{CORE}/{resource}"), &object).await).await?;
     }
     Ok(())
 }
@@ -52,7 +52,7 @@ pub async fn edit(api: &SoakClient, random: &mut StdRng) -> Result<()> {
         _ => json!({"replicas": size}),
     };
 
-    eventually("an edit succeeds", async || {
+    WAIT.until_ok("an edit succeeds", async || {
         api.create(&format!("{base}/{resource}"), &manifest(resource, app)).await?;
         match kind {
             0 => {

@@ -12,6 +12,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use base_poll::Wait;
 use cloud_aws::AwsConfig;
 use dev_testkit::guest::{APPLICATION, DownloadServer, debugfs, root_partition};
 use dev_testkit::{FleetOptions, Kubectl, TestFleet, free_port, stdout_of};
@@ -261,24 +262,23 @@ printf 'careless \033[31m%s\n' "$(grep -oE '[a-z0-9]{{6}}\.[a-z0-9]{{16}}' /var/
     }
 
     /// Polls `check` until it returns a value. Meanwhile, the guest follows its instance.
-    fn until<T>(&mut self, step: &str, check: impl Fn(&BootScenario) -> Result<Option<T>>) -> Result<T> {
-        let deadline = Instant::now() + STEP_TIMEOUT;
-        loop {
+    fn until<T: std::fmt::Debug>(
+        &mut self,
+        step: &str,
+        check: impl Fn(&BootScenario) -> Result<Option<T>>,
+    ) -> Result<T> {
+        // Each poll takes CPU time from the guest.
+        let wait = Wait::up_to(STEP_TIMEOUT).every_ms(3000);
+        let read = || {
             if let Some(guest) = self.guest.take() {
                 self.guest = self.runtime.block_on(guest.follow(&self.moto))?;
-                ensure!(
-                    self.guest.is_some() || self.is_deleting,
-                    "the instance was terminated before {step}"
-                );
+                ensure!(self.guest.is_some() || self.is_deleting, "the instance was terminated");
             }
-            if let Some(value) = check(self).with_context(|| step.to_owned())? {
-                eprintln!("{:>4} s: {step}", self.started.elapsed().as_secs());
-                return Ok(value);
-            }
-            ensure!(Instant::now() < deadline, "timed out after {STEP_TIMEOUT:?} waiting until {step}");
-            // Each poll takes CPU time from the guest.
-            std::thread::sleep(Duration::from_secs(3));
-        }
+            check(self)
+        };
+        let value = wait.blocking_until(step, read, Option::is_some)?;
+        eprintln!("{:>4} s: {step}", self.started.elapsed().as_secs());
+        value.context("the step has no result")
     }
 
     /// Repeats a kubectl command until it prints `expected`, and returns its output.

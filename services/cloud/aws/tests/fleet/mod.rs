@@ -11,6 +11,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
+use base_poll::Wait;
 use dev_testkit::{
     FleetOptions, Kubectl, Scenarios, TestFleet, binary_under_test, command_with_death_signal, free_port,
 };
@@ -553,42 +554,24 @@ impl FleetScenario<'_> {
     }
 
     async fn until_pool(&self, context: &str, condition: impl Fn(&Value) -> bool) -> Result<Value> {
-        let deadline = Instant::now() + TIMEOUT;
-        loop {
-            let pool = self.json(&["nodepool", "get", "workers", "--cluster", "blue"])?;
-            if condition(&pool) {
-                return Ok(pool);
-            }
-            ensure!(pool["state"] != "failed", "{context}: it failed: {pool:#}");
-            ensure!(Instant::now() < deadline, "{context}: not within {TIMEOUT:?}: {pool:#}");
-            tokio::time::sleep(Duration::from_millis(200)).await;
-        }
+        let read = async || self.json(&["nodepool", "get", "workers", "--cluster", "blue"]);
+        let is_settled = |pool: &Value| condition(pool) || pool["state"] == "failed";
+        let pool = Wait::up_to(TIMEOUT).every_ms(200).until(context, read, is_settled).await?;
+        ensure!(condition(&pool), "{context}: it failed: {pool:#}");
+        Ok(pool)
     }
 
     async fn until_offered(&self, machine_type: &str) -> Result<()> {
-        let deadline = Instant::now() + TIMEOUT;
-        loop {
-            let types = self.json(&["nodepool", "machine-types"])?;
-            let items = types["items"].as_array().context("items")?;
-            if items.iter().any(|item| item["name"] == machine_type && item["provider"] == "aws") {
-                return Ok(());
-            }
-            ensure!(Instant::now() < deadline, "{machine_type}: not offered within {TIMEOUT:?}: {types}");
-            tokio::time::sleep(Duration::from_millis(200)).await;
-        }
+        let read =
+            async || self.json(&["nodepool", "machine-types"])?["items"].as_array().cloned().context("items");
+        let is_offer = |item: &Value| item["name"] == machine_type && item["provider"] == "aws";
+        Wait::up_to(TIMEOUT).until(machine_type, read, |items| items.iter().any(is_offer)).await.map(drop)
     }
 
     /// Waits until the summary of the provider's resources in the account equals `expected`.
     async fn until_resources(&self, expected: &str) -> Result<()> {
-        let deadline = Instant::now() + TIMEOUT;
-        loop {
-            let actual = self.moto.resource_counts().await;
-            if actual == expected {
-                return Ok(());
-            }
-            ensure!(Instant::now() < deadline, "there are {actual}, not {expected}");
-            tokio::time::sleep(Duration::from_millis(200)).await;
-        }
+        let read = async || Ok(self.moto.resource_counts().await);
+        Wait::up_to(TIMEOUT).every_ms(200).until(expected, read, |actual| actual == expected).await.map(drop)
     }
 
     fn hostname(&self, service: &str) -> Result<String> {

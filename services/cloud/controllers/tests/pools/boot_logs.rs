@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use base_ids::NodePoolId;
+use base_poll::Wait;
 use cloud_controllers::BootLogError;
 use cloud_interface::CloudError;
 use cloud_interface::fake::ProviderCall;
@@ -12,12 +13,8 @@ use crate::{EVENTS, TestCluster};
 
 /// Lets simulated time pass without booting any machine, until `machine` is deleted.
 async fn until_deleted(cluster: &TestCluster, machine: &String) {
-    let wait = async {
-        while names(cluster).contains(machine) {
-            tokio::time::sleep(Duration::from_secs(1)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(900), wait).await.expect("the machine is deleted");
+    let wait = Wait::up_to(Duration::from_secs(900)).every_ms(1000);
+    wait.assert("the machine is deleted", async || !names(cluster).contains(machine)).await;
 }
 
 #[tokio::test(start_paused = true)]

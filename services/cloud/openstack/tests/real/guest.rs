@@ -8,6 +8,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use base_poll::Wait;
 use dev_testkit::guest::{APPLICATION, DownloadServer, debugfs};
 use dev_testkit::{FleetOptions, Kubectl, TestFleet, free_port};
 use serde_json::{Value, json};
@@ -219,12 +220,8 @@ impl GuestScenario {
     }
 
     async fn until(&self, step: &str, check: impl AsyncFn() -> Result<bool>) -> Result<()> {
-        let deadline = Instant::now() + STEP_TIMEOUT;
-        while !check().await.with_context(|| step.to_owned())? {
-            ensure!(Instant::now() < deadline, "timed out after {STEP_TIMEOUT:?} waiting until {step}");
-            // Each poll takes CPU time from the guest.
-            tokio::time::sleep(Duration::from_secs(3)).await;
-        }
+        // Each poll takes CPU time from the guest.
+        Wait::up_to(STEP_TIMEOUT).every_ms(3000).until(step, check, |is_done| *is_done).await?;
         eprintln!("{:>4} s: {step}", self.started.elapsed().as_secs());
         Ok(())
     }

@@ -6,11 +6,12 @@ pub mod proxy;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use anyhow::{Result, bail};
+use anyhow::Result;
 use base_clock::SharedClock;
 use base_ids::ClusterId;
+use base_poll::Wait;
 use cloud_interface::suite::SuiteHarness;
 use cloud_interface::{
     ApplicationCredential, CloudError, CloudResource, DesiredResource, JoinParameters, Machine, MachineState,
@@ -87,17 +88,10 @@ pub fn volume(gib: u64, attached_to: Option<&str>) -> DesiredResource {
 
 /// Repeats `read` until its result satisfies `condition`, and returns that result.
 pub async fn until<T: std::fmt::Debug>(
-    mut read: impl AsyncFnMut() -> Result<T>,
+    read: impl AsyncFnMut() -> Result<T>,
     condition: impl Fn(&T) -> bool,
 ) -> Result<T> {
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
-        match read().await? {
-            value if condition(&value) => return Ok(value),
-            value if Instant::now() > deadline => bail!("timed out at {value:?}"),
-            _ => tokio::time::sleep(Duration::from_secs(1)).await,
-        }
-    }
+    Wait::up_to(TIMEOUT).every_ms(1000).in_real_time().until("the cloud settles", read, condition).await
 }
 
 /// Waits until the cluster has exactly one machine, which is in `state`.

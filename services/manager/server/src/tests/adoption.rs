@@ -7,6 +7,7 @@ use std::time::Duration;
 use base_ids::{CellId, ClusterId, FleetMemberId, OrgId};
 use base_net::pki::Ca;
 use base_net::tasks::TaskGroup;
+use base_poll::Wait;
 use dev_fake_cell::{FakeCell, FakeResponse};
 use dev_testkit::TestPostgres;
 use fleet_model::ClusterState;
@@ -22,22 +23,15 @@ use manager_lifecycle::replication::maintenance;
 use manager_lifecycle::{cell_calls, cell_resync};
 use manager_operations::OperationsState;
 use tokio::net::TcpListener;
-use tokio::time::Instant;
 use tonic::Code;
 
 use super::Harness;
 use super::recovery::{Site, bucket, restore};
 
+const WAIT: Wait = Wait::up_to(Duration::from_secs(60)).every_ms(20);
+
 /// Leaves a cluster without a listed replica on the fake cell.
 const MOVE_AWAY: &str = "UPDATE cluster_replicas SET cell_id = (SELECT id FROM cells WHERE name = 'nowhere') WHERE cluster_id = $1";
-
-async fn eventually(what: &str, condition: impl AsyncFn() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(60);
-    while !condition().await {
-        assert!(Instant::now() < deadline, "timed out waiting until {what}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-}
 
 /// A manager with a bucket, an organization and one fake cell.
 struct OneCellFleet {
@@ -105,7 +99,7 @@ impl OneCellFleet {
     }
 
     async fn wait_for_cell(&self) {
-        eventually("the cell is reachable", async || self.state().observed.is_reachable(self.cell_id)).await;
+        WAIT.assert("the cell is reachable", async || self.state().observed.is_reachable(self.cell_id)).await;
     }
 
     async fn row(&self, id: ClusterId) -> ClusterRow {
@@ -130,7 +124,7 @@ impl OneCellFleet {
 
     /// Takes steps until the cell has confirmed the cluster's current generation.
     async fn settle(&self, id: ClusterId) {
-        eventually("the assignment is confirmed", async || {
+        WAIT.assert("the assignment is confirmed", async || {
             let outcome = driver::drive(self.state(), id).await;
             let row = self.row(id).await;
             outcome.is_ok() && row.assigned_generation == row.generation
@@ -156,12 +150,12 @@ async fn a_destructive_step_waits_for_a_slow_cell_but_not_for_an_unreachable_one
     let row = fleet.row(fleet.running_cluster().await).await;
     let check = async || cell_resync::check_step(fleet.state(), &row, ClusterStep::Drain).await;
     fleet.cell.set_response("ListDescriptors", FakeResponse::Hang);
-    eventually("the step is refused", async || {
+    WAIT.assert("the step is refused", async || {
         matches!(check().await, Err(DriveError::Cell(status)) if status.code() == Code::DeadlineExceeded)
     })
     .await;
     fleet.cell.set_frozen(true);
-    eventually("the step is allowed", async || matches!(check().await, Ok(false))).await;
+    WAIT.assert("the step is allowed", async || matches!(check().await, Ok(false))).await;
     fleet.stop().await;
 }
 
@@ -229,7 +223,7 @@ async fn an_adopted_fork_becomes_ready_only_when_it_is_filled() {
         };
         let id = fleet.insert_cluster(make_fork).await;
         let fail_to_fill = async |fleet: &OneCellFleet| {
-            eventually("the fork's data is requested", async || {
+            WAIT.assert("the fork's data is requested", async || {
                 matches!(driver::drive(fleet.state(), id).await, Err(DriveError::Backup { .. }))
             })
             .await;
@@ -265,7 +259,7 @@ async fn a_replayed_purge_of_an_unconfirmed_cluster_finishes() {
                 let (cells, assignment) =
                     driver::prepare_assignment(state, &fleet.row(id).await).await.unwrap();
                 if is_received {
-                    eventually("the cell has the cluster", async || {
+                    WAIT.assert("the cell has the cluster", async || {
                         cell_calls::assign_one(state, &cells[0], Lane::Backlog, &assignment).await.is_ok()
                     })
                     .await;
@@ -282,7 +276,7 @@ async fn a_replayed_purge_of_an_unconfirmed_cluster_finishes() {
             fleet.cell.set_response("DrainCluster", drain_response);
             fleet.cell.set_response("RemoveCluster", FakeResponse::Empty);
             fleet.cell.set_response("DestroyBackup", FakeResponse::Empty);
-            eventually("the purge finishes", async || driver::drive(fleet.state(), id).await.is_ok()).await;
+            WAIT.assert("the purge finishes", async || driver::drive(fleet.state(), id).await.is_ok()).await;
             assert_eq!(fleet.state().db.cluster_row(id).await.unwrap(), None);
             fleet.stop().await;
         }
@@ -325,7 +319,7 @@ async fn a_statement_by_hand_neither_purges_nor_hides_a_cluster(site: &mut Site)
 
         assert_eq!(fleet.row(id).await.cluster.state, ClusterState::Ready, "{statement}");
         assert!(fleet.cell.assignment(id).is_some(), "{statement}");
-        eventually("the brake is applied", async || state.settings().is_brake_applied()).await;
+        WAIT.assert("the brake is applied", async || state.settings().is_brake_applied()).await;
         manager_core::safeguards::release_brake(state).await.unwrap();
     }
     fleet.stop().await;

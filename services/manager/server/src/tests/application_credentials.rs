@@ -8,7 +8,7 @@ use manager_lifecycle::cloud::accounts;
 use manager_lifecycle::driver::prepare_assignment;
 use serde_json::{Value, json};
 
-use super::cloud::{CloudFleet, eventually, volume_item};
+use super::cloud::{CloudFleet, WAIT, volume_item};
 use super::{Harness, TestCredentials, TestResponse};
 
 const RED: &str = "/api/v1/organizations/red";
@@ -70,7 +70,7 @@ impl ProjectFixture {
         let directives = ClusterDirectives::from_json(&assignment.directives_json).unwrap().cloud;
         let claim = ClusterClaim { cluster: self.cluster, accounts_revision: directives.accounts_revision };
         let cell = self.fleet.client_of(self.fleet.cell_id).for_cluster(claim);
-        eventually("the grant is current", async || cell.list_machines(self.cluster).await.is_ok()).await;
+        WAIT.assert("the grant is current", async || cell.list_machines(self.cluster).await.is_ok()).await;
 
         let credential = self.fleet.provider.last_scope().access.application_credential;
         assert_eq!(directives.own_accounts.contains("aws"), credential.is_some());

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use tokio::net::TcpListener;
 use tonic::Code;
 
-use super::scaling::eventually;
+use super::scaling::WAIT;
 use super::{Harness, TestCredentials};
 
 const RECOVERY: &str = "/api/v1/fleet/quorum-recovery";
@@ -151,10 +151,10 @@ async fn quorum_is_recovered_only_from_the_previewed_survivor_of_lost_cells() {
     // The replicas of a running cell would go on when its disk returns.
     let observed = &fleet.harness.manager.state.observed;
     longer.set_disk_stalled(true);
-    eventually("the stall is reported", async || observed.is_disk_stalled(longer_id)).await;
+    WAIT.assert("the stall is reported", async || observed.is_disk_stalled(longer_id)).await;
     assert_eq!(preview().await, json!([]), "a cell that still responds is not lost");
     longer.set_disk_stalled(false);
-    eventually("the disk is back", async || observed.can_write(longer_id)).await;
+    WAIT.assert("the disk is back", async || observed.can_write(longer_id)).await;
 
     fleet.set_cell_state("a1", "active").await;
     fleet.set_cell_state("c1", "lost").await;

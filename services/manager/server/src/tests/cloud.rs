@@ -6,6 +6,7 @@ use std::time::Duration;
 use aws_lc_rs::signature::{Ed25519KeyPair, KeyPair};
 use base_ids::{CellId, ClusterId, FleetMemberId};
 use base_net::pki::Ca;
+use base_poll::Wait;
 use cloud_interface::fake::{FakeProvider, ProviderCall};
 use cloud_interface::suite::SuiteHarness;
 use cloud_interface::{
@@ -27,6 +28,8 @@ use tokio::net::TcpListener;
 
 use super::Harness;
 use super::recovery::Site;
+
+pub(super) const WAIT: Wait = Wait::up_to(Duration::from_secs(60)).every_ms(20);
 
 scenarios!(a_provider_admits_only_the_listed_organizations, an_agent_release_needs_a_matching_signature);
 
@@ -59,7 +62,7 @@ impl CloudFleet {
         let name = "one".parse().unwrap();
         state.db.upsert_cell(cell_id, &name, cell.rpc_address, cell.api_address, 100).await.unwrap();
         state.changes.notify();
-        eventually("the cell is connected", async || state.observed.connected().contains(&cell_id)).await;
+        WAIT.assert("the cell is connected", async || state.observed.connected().contains(&cell_id)).await;
 
         let provider = FakeProvider::with_all_features();
         let listener = bind().await;
@@ -91,15 +94,6 @@ fn member_id(cell: CellId) -> FleetMemberId {
     FleetMemberId::from_uuid(*cell.as_uuid())
 }
 
-pub(super) async fn eventually(description: &str, mut condition: impl AsyncFnMut() -> bool) {
-    let wait = async {
-        while !condition().await {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(60), wait).await.expect(description);
-}
-
 pub(super) fn volume_item(id: &str, cluster: ClusterId, retained: bool) -> InventoryItem {
     InventoryItem {
         kind: "volume".to_owned(),
@@ -122,14 +116,14 @@ async fn grants_follow_the_placement_and_the_rules(site: &mut Site) {
     let second = fleet.client_of(other_id);
     let has_grant = async |cell: &RemoteProvider| cell.list_machines(cluster).await.is_ok();
 
-    eventually("the cell gets its grant", async || has_grant(&first).await).await;
+    WAIT.assert("the cell gets its grant", async || has_grant(&first).await).await;
     assert_eq!(fleet.provider.last_scope().organization, Some(red));
     assert!(!has_grant(&second).await);
 
     let nowhere = ([127, 0, 0, 1], 1).into();
     db.upsert_cell(other_id, &"two".parse().unwrap(), nowhere, nowhere, 100).await.unwrap();
     db.run(sql("UPDATE cluster_replicas SET cell_id = $1").bind(other_id)).await.unwrap();
-    eventually("the grant moves", async || has_grant(&second).await).await;
+    WAIT.assert("the grant moves", async || has_grant(&second).await).await;
     assert!(!has_grant(&first).await);
 
     let operator = harness.operator_token().await;
@@ -138,18 +132,19 @@ async fn grants_follow_the_placement_and_the_rules(site: &mut Site) {
     let is_denied = async || matches!(second.create_machine(&machine).await, Err(CloudError::Unsupported(_)));
     let rule = json!({"name": "aws", "organizations": []});
     harness.send(&operator, "POST", rules, Some(rule)).await.expect_status(201);
-    eventually("the provider refuses new machines", async || is_denied().await).await;
+    WAIT.assert("the provider refuses new machines", async || is_denied().await).await;
     let rule = json!({"organizations": ["red"]});
     harness.send(&operator, "PATCH", &format!("{rules}/aws"), Some(rule)).await.expect_status(200);
-    eventually("the provider creates machines", async || second.create_machine(&machine).await.is_ok()).await;
+    WAIT.assert("the provider creates machines", async || second.create_machine(&machine).await.is_ok())
+        .await;
 
     db.run(sql("DELETE FROM clusters")).await.unwrap();
-    eventually("the grant ends", async || !has_grant(&second).await).await;
+    WAIT.assert("the grant ends", async || !has_grant(&second).await).await;
 
     let outdated = async || harness.metric("roadstead_manager_cloud_providers_outdated").await;
     assert!(outdated().await < 1.0);
     harness.manager.add_provider("down", nowhere);
-    eventually("an unreachable provider is reported", async || outdated().await > 0.0).await;
+    WAIT.assert("an unreachable provider is reported", async || outdated().await > 0.0).await;
     fleet.harness.stop().await;
 }
 
@@ -191,7 +186,7 @@ async fn an_account_is_checked_encrypted_and_kept_while_it_is_used() {
     assert!(directives.own_accounts.contains("aws"));
     let cell =
         cell.for_cluster(ClusterClaim { cluster: id, accounts_revision: directives.accounts_revision });
-    eventually("the grant is current", async || cell.list_machines(id).await.is_ok()).await;
+    WAIT.assert("the grant is current", async || cell.list_machines(id).await.is_ok()).await;
     let role = provider.last_scope().access.role.unwrap();
     let sent = format!("{assignment:?}");
     assert!(!sent.contains(&role.role_arn) && !sent.contains(&role.external_id));

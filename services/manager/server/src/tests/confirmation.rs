@@ -10,7 +10,7 @@ use manager_http::rest::routes;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use super::scaling::{TestFleet, eventually};
+use super::scaling::{TestFleet, WAIT};
 use super::{Harness, OPERATOR, TestCredentials, TestResponse};
 
 scenarios!(every_revocation_names_the_replica_that_misses_it);
@@ -153,7 +153,7 @@ async fn only_the_replicas_of_a_failing_cell_are_unconfirmed() {
 
     // A stalled cell receives the revocation before the response, but cannot confirm it.
     fleet.cells[1].1.set_disk_stalled(true);
-    eventually("the stall is known", async || fleet.state(1).observed.is_disk_stalled(fleet.cells[1].0))
+    WAIT.assert("the stall is known", async || fleet.state(1).observed.is_disk_stalled(fleet.cells[1].0))
         .await;
     let (response, waited) = revoke(&fleet, 1).await;
     assert_eq!(unconfirmed(&response.expect_status(202)), (21, vec!["cell-b b".to_owned(); 20]));
@@ -162,7 +162,7 @@ async fn only_the_replicas_of_a_failing_cell_are_unconfirmed() {
     assert_eq!(condition().await, "False");
 
     fleet.cells[1].1.set_disk_stalled(false);
-    eventually("the managers have retried", is_confirmed).await;
+    WAIT.assert("the managers have retried", is_confirmed).await;
     assert_eq!(condition().await, "True");
 
     // A cell that sends heartbeats but never responds delays the request only for a limited time.

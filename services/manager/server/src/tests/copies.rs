@@ -19,7 +19,7 @@ use manager_recovery::ownership::watch;
 use super::Harness;
 use super::members::Machine;
 use super::recovery::{Site, restore};
-use super::scaling::eventually;
+use super::scaling::WAIT;
 use crate::{Manager, ManagerError, RecoverOptions, recover_fleet, take_over};
 
 scenarios!(
@@ -93,7 +93,7 @@ async fn a_silent_original_leaves_the_choice_to_the_operator(site: &mut Site) {
     // The original returns. Its restart needs no member, and it takes neither the copy's changes nor its members.
     let original = Harness::start_with(config.clone()).await;
     let state = &original.manager.state;
-    eventually("a finding", async || findings(&original).await == [Safeguard::FleetOwner]).await;
+    WAIT.assert("a finding", async || findings(&original).await == [Safeguard::FleetOwner]).await;
     journal::sync(state).await.unwrap();
     assert!(safeguards::check_brake(state).is_err());
     assert!(state.db.organizations("", 10).await.unwrap().is_empty());
@@ -114,7 +114,7 @@ async fn a_copy_with_its_own_members_stops_when_the_original_objects(site: &mut 
     // `roadstead up` does not wait for an objection in a directory, and stops when one arrives.
     let config = unrouted_copy(site, &original).await;
     let copy = Harness::start_with(config.clone()).await;
-    eventually("the copy stops", async || {
+    WAIT.assert("the copy stops", async || {
         watch::respond_to_claims(&original.manager.state.ownership, true).await.unwrap();
         copy.manager.refused().now_or_never().is_some()
     })

@@ -7,7 +7,7 @@ use fleet_model::{ClusterQuery, Machine, MachineState, NodePoolCondition, Role};
 use fleet_rpc::{ActivityDefaults, ProviderReport};
 use serde_json::{Value, json};
 
-use super::cloud::{CloudFleet, eventually};
+use super::cloud::{CloudFleet, WAIT};
 use super::recovery::Site;
 use super::{Harness, TestCredentials, TestResponse};
 
@@ -302,7 +302,7 @@ async fn defaults_follow_the_cell_and_the_provider_rules(
 
     let read =
         async || harness.send(admin, "GET", &format!("{RED}/defaults"), None).await.expect_status(200).body;
-    eventually("the cell has reported", async || read().await["providers"][0].is_object()).await;
+    WAIT.assert("the cell has reported", async || read().await["providers"][0].is_object()).await;
     let defaults = read().await;
     assert_eq!(
         defaults["providers"],

@@ -23,7 +23,7 @@ use serde_json::{Value, json};
 use tokio::net::TcpListener;
 use tokio::time::Instant;
 
-use super::scaling::eventually;
+use super::scaling::WAIT;
 use super::{Harness, TestCredentials};
 
 const CLUSTERS: &str = "/api/v1/organizations/red/clusters";
@@ -82,7 +82,7 @@ impl HealthFleet {
         fleet.cluster = fleet.create("demo").await;
 
         for number in 2..=managers {
-            eventually("the lease has all cells", async || {
+            WAIT.assert("the lease has all cells", async || {
                 fleet.state(0).db.lease("background").await.unwrap().reachable_cells == 3
             })
             .await;
@@ -131,7 +131,7 @@ impl HealthFleet {
         };
         self.add_member(member, FleetRole::Cell, name, zone).await;
         self.state(0).db.put_cell(&registration).await.unwrap();
-        eventually("the cell is connected", async || self.state(0).observed.connected().contains(&id)).await;
+        WAIT.assert("the cell is connected", async || self.state(0).observed.connected().contains(&id)).await;
         self.cells.push((id, cell));
     }
 
@@ -151,7 +151,7 @@ impl HealthFleet {
         cells.iter().for_each(|index| self.cells[*index].1.set_disk_stalled(stalled));
         let is_known =
             |index: &usize| self.state(0).observed.is_disk_stalled(self.cells[*index].0) == stalled;
-        eventually("the manager knows the disks", async || cells.iter().all(is_known)).await;
+        WAIT.assert("the manager knows the disks", async || cells.iter().all(is_known)).await;
     }
 
     /// Makes the cell `from` report that its links to the cells `to` are down.
@@ -231,11 +231,11 @@ async fn stalled_disk_is_named_and_nothing_waits_for_it() {
     // The cell still gets changes, which are confirmed once its disk is back.
     let rename = sql("UPDATE clusters SET name = 'renamed', generation = generation + 1 WHERE id = $1");
     fleet.state(0).db.run(rename.bind(fleet.cluster)).await.unwrap();
-    eventually("the change arrives", async || stalled.assignment(fleet.cluster).unwrap().name == "renamed")
+    WAIT.assert("the change arrives", async || stalled.assignment(fleet.cluster).unwrap().name == "renamed")
         .await;
     assert_eq!(fleet.state(0).queue.unfinished_count(), 1);
     fleet.set_disks_stalled(&[0], false).await;
-    eventually("the change is confirmed", async || fleet.state(0).queue.unfinished_count() == 0).await;
+    WAIT.assert("the change is confirmed", async || fleet.state(0).queue.unfinished_count() == 0).await;
     fleet.expect_problems(&[]).await;
 
     fleet.set_disks_stalled(&[0, 1, 2], true).await;
@@ -248,7 +248,7 @@ async fn stalled_disk_is_named_and_nothing_waits_for_it() {
     assert!(stalled.assignment(created).is_none());
     fleet.add_cell("cell-d", "a").await;
     fleet.send("PATCH", "/api/v1/cells/cell-a", Some(json!({"state": "draining"}))).await;
-    eventually("the drain ends", async || {
+    WAIT.assert("the drain ends", async || {
         let placement = fleet.state(0).db.placement(fleet.cluster).await.unwrap().unwrap();
         !placement.changing && !placement.replicas.members.contains(&stalled_id)
     })
@@ -275,7 +275,7 @@ async fn broken_links_between_cells_are_named_and_block_a_restart() {
 
     // The clock stands still, so this is as short as an election.
     fleet.cells.iter().for_each(|(_, cell)| cell.set_obstacle(fleet.cluster, Obstacle::CutOff));
-    eventually("no replica serves", async || fleet.replica_health().await == "0 of 3 replicas are healthy")
+    WAIT.assert("no replica serves", async || fleet.replica_health().await == "0 of 3 replicas are healthy")
         .await;
     health::run_round(fleet.state(0)).await;
     assert_eq!(fleet.problems(0).await, [not_serving[0].as_str(), link]);

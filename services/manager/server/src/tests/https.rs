@@ -2,9 +2,10 @@
 
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 
 use base_net::pki::{Ca, CertificateAndKey, CertificateProfile};
+use base_poll::Wait;
 use manager_core::config::{HttpsConfig, ManagerConfig};
 use manager_db::{CountRow, DatabaseUrl, sql};
 use manager_http::https::{acme, refresh};
@@ -43,14 +44,8 @@ async fn served(harness: &Harness, name: &str, ca_pem: &str) -> Option<Vec<u8>> 
 }
 
 async fn eventually<T>(description: &str, attempt: impl AsyncFn() -> Option<T>) -> T {
-    let deadline = Instant::now() + Duration::from_secs(40);
-    loop {
-        if let Some(value) = attempt().await {
-            return value;
-        }
-        assert!(Instant::now() < deadline, "timed out waiting until {description}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    let wait = Wait::up_to(Duration::from_secs(40)).every_ms(50);
+    wait.until_ok(description, async || attempt().await.ok_or_else(|| anyhow::anyhow!("none"))).await.unwrap()
 }
 
 fn issue(ca: &Ca, now: SystemTime) -> CertificateAndKey {

@@ -5,6 +5,7 @@ use std::time::Duration;
 use base_ids::{CellId, ClusterId, FleetMemberId};
 use base_net::pki::Ca;
 use base_net::tasks::TaskGroup;
+use base_poll::Wait;
 use dev_fake_cell::{FakeCell, FakeResponse};
 use dev_testkit::TestPostgres;
 use fleet_model::fleet::FleetRole;
@@ -19,20 +20,13 @@ use manager_lifecycle::cell_resync;
 use manager_operations::replicas;
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
-use tokio::time::Instant;
 use tonic::Code;
 
 use super::{Harness, TestCredentials, TestResponse};
 
-const RED: &str = "/api/v1/organizations/red";
+pub(super) const WAIT: Wait = Wait::up_to(Duration::from_secs(60)).every_ms(20);
 
-pub(super) async fn eventually(what: &str, condition: impl AsyncFn() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(60);
-    while !condition().await {
-        assert!(Instant::now() < deadline, "timed out waiting until {what}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-}
+const RED: &str = "/api/v1/organizations/red";
 
 /// A manager, to which tests add cells and the organization `red`.
 pub(super) struct FakeFleet {
@@ -93,7 +87,7 @@ impl FakeFleet {
         let state = &self.harness.manager.state;
         state.db.put_cell(&registration).await.unwrap();
         state.changes.notify();
-        eventually("the cell is connected", async || state.observed.connected().contains(&id)).await;
+        WAIT.assert("the cell is connected", async || state.observed.connected().contains(&id)).await;
         (registration, cell)
     }
 
@@ -113,7 +107,7 @@ impl FakeFleet {
 
     /// Waits until a cluster has `expected` at the JSON `pointer`. Null stands for an absent field.
     pub(super) async fn wait_for(&self, name: &str, pointer: &str, expected: Value) {
-        eventually(&format!("{pointer} of {name} is {expected}"), async || {
+        WAIT.assert(&format!("{pointer} of {name} is {expected}"), async || {
             let cluster = self.send("GET", &format!("/clusters/{name}"), None).await.body;
             cluster.pointer(pointer).unwrap_or(&Value::Null) == &expected
         })
@@ -121,7 +115,7 @@ impl FakeFleet {
     }
 
     async fn wait_for_message(&self, name: &str, expected: &str) {
-        eventually(&format!("an operation of {name} says {expected}"), async || {
+        WAIT.assert(&format!("an operation of {name} says {expected}"), async || {
             let operations = self.send("GET", "/operations", None).await.body;
             let matches =
                 |one: &Value| one["target"] == name && one["message"].as_str().unwrap().contains(expected);
@@ -181,13 +175,13 @@ async fn a_cluster_waits_for_a_dedicated_cell_and_moves_both_ways() {
     fleet.wait_for("plain", "/cells", json!([dedicated_row.id])).await;
     fleet.wait_for("plain", "/operation", Value::Null).await;
     assert_eq!(state.routes.addresses(plain), [dedicated.api_address]);
-    eventually("the cell is assigned", async || dedicated.assignment(plain).is_some()).await;
+    WAIT.assert("the cell is assigned", async || dedicated.assignment(plain).is_some()).await;
     assert!(!dedicated.assignment(plain).unwrap().quarantined);
 
     // A deleted cluster returns its dedicated cell.
     fleet.send("DELETE", "/clusters/plain", None).await.expect_status(202);
     let cells = async || state.db.cluster_row(plain).await.unwrap().unwrap().cluster.cells;
-    eventually("the cluster has moved", async || cells().await == [shared_row.id]).await;
+    WAIT.assert("the cluster has moved", async || cells().await == [shared_row.id]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -206,7 +200,7 @@ async fn faults_quarantine_a_cluster_and_then_its_organization() {
     fleet.wait_for("first", "/quarantine/cause", json!("stall")).await;
     fleet.wait_for_message("first", "it stalled a shared cell (GET /api)").await;
     fleet.wait_for_message("first", "waiting for a free dedicated cell").await;
-    eventually("the cell is told", async || shared.assignment(first).unwrap().quarantined).await;
+    WAIT.assert("the cell is told", async || shared.assignment(first).unwrap().quarantined).await;
     assert_eq!(
         fleet.harness.metric("roadstead_fleet_clusters_awaiting_dedicated_cell").await.to_string(),
         "1"
@@ -219,14 +213,14 @@ async fn faults_quarantine_a_cluster_and_then_its_organization() {
     // A cluster needs no dedicated cell to be purged, and its quarantine still counts.
     fleet.send("DELETE", "/clusters/first?purge=true", None).await.expect_status(202);
     let state = &fleet.harness.manager.state;
-    eventually("it is purged", async || state.db.cluster_row(first).await.unwrap().is_none()).await;
+    WAIT.assert("it is purged", async || state.db.cluster_row(first).await.unwrap().is_none()).await;
     shared.report_fault(second, stall(1));
     fleet.wait_for("innocent", "/quarantine/cause", json!("organization")).await;
     let blocked = fleet.send("POST", "/clusters", Some(json!({"name": "new"}))).await.expect_status(409);
     assert!(blocked.text("detail").contains("two of its clusters"), "{blocked:?}");
     fleet.send("POST", "/clusters/innocent/release", None).await.expect_status(409);
 
-    eventually("the shared cell stops it", async || shared.assignment(innocent).unwrap().quarantined).await;
+    WAIT.assert("the shared cell stops it", async || shared.assignment(innocent).unwrap().quarantined).await;
 
     // The cluster at fault gets the only cell, although the other one is older.
     let (dedicated_row, _dedicated) = fleet.add_cell("dedicated", true).await;
@@ -236,7 +230,7 @@ async fn faults_quarantine_a_cluster_and_then_its_organization() {
     fleet.send("POST", "/release", None).await.expect_status(200);
     fleet.wait_for("innocent", "/quarantine", Value::Null).await;
     fleet.wait_for("innocent", "/operation", Value::Null).await;
-    eventually("it is served again", async || !shared.assignment(innocent).unwrap().quarantined).await;
+    WAIT.assert("it is served again", async || !shared.assignment(innocent).unwrap().quarantined).await;
     fleet.send("POST", "/clusters/second/release", None).await.expect_status(200);
     fleet.wait_for("second", "/cells", json!([shared_row.id])).await;
 
@@ -286,7 +280,7 @@ async fn quarantines_are_adopted_by_an_empty_database() {
     let clusters = [old.create("first").await, old.create("second").await];
     for id in clusters {
         shared.report_fault(id, stall(1));
-        eventually("the cell is told", async || shared.assignment(id).unwrap().quarantined).await;
+        WAIT.assert("the cell is told", async || shared.assignment(id).unwrap().quarantined).await;
     }
     let FakeFleet { harness, ca, tasks: _cell_tasks, .. } = old;
     harness.stop().await;
@@ -419,7 +413,7 @@ async fn a_fork_that_is_quarantined_before_it_is_filled_fails() {
     shared.report_fault(copy, stall(1));
     fleet.wait_for_message("copy", "the fork is quarantined, because it stalled").await;
     let state = &fleet.harness.manager.state;
-    eventually("it is purged", async || state.db.cluster_row(copy).await.unwrap().is_none()).await;
+    WAIT.assert("it is purged", async || state.db.cluster_row(copy).await.unwrap().is_none()).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -440,13 +434,14 @@ async fn a_waiting_cluster_is_drained_and_then_routed_only_to_its_dedicated_repl
 
     let (_, spare) = fleet.add_cell_on("d", "d", false).await;
     state.db.set_cell_state(&drained_row.name, CellState::Draining).await.unwrap();
-    eventually("the cell is drained", async || !cells().await.contains(&drained_row.id)).await;
-    eventually("the new cell is told", async || spare.assignment(id).is_some_and(|held| held.quarantined))
+    WAIT.assert("the cell is drained", async || !cells().await.contains(&drained_row.id)).await;
+    WAIT.assert("the new cell is told", async || spare.assignment(id).is_some_and(|held| held.quarantined))
         .await;
-    eventually("all replicas are routed", async || state.routes.addresses(id).len() == 3).await;
+    WAIT.assert("all replicas are routed", async || state.routes.addresses(id).len() == 3).await;
 
     let (_, dedicated) = fleet.add_cell_on("b", "dedicated", true).await;
-    eventually("one replica is routed", async || state.routes.addresses(id) == [dedicated.api_address]).await;
+    WAIT.assert("one replica is routed", async || state.routes.addresses(id) == [dedicated.api_address])
+        .await;
     assert_eq!(cells().await.len(), 3);
     fleet.wait_for("web", "/effective_isolation", json!("shared")).await;
 }

@@ -9,7 +9,7 @@ use fleet_rpc::{CloudReport, MachineReport, NodePoolReport};
 use manager_lifecycle::driver::drive;
 use serde_json::{Value, json};
 
-use super::cloud::{CloudFleet, eventually};
+use super::cloud::{CloudFleet, WAIT};
 use super::recovery::Site;
 use super::{Harness, TestCredentials, TestResponse};
 
@@ -54,7 +54,7 @@ impl PoolFixture {
     async fn report_until(&self, machines: &[MachineReport], path: &str, field: &str, expected: &str) {
         let pool =
             NodePoolReport { id: self.pool_id.clone(), machines: machines.to_vec(), ..Default::default() };
-        eventually(&format!("{field} is {expected}"), async || {
+        WAIT.assert(&format!("{field} is {expected}"), async || {
             let cloud = CloudReport { node_pools: vec![pool.clone()], ..Default::default() };
             self.fleet.cell.lead(self.cluster, 1, Some(cloud));
             self.send("GET", path, None).await.body[field] == expected
@@ -64,7 +64,7 @@ impl PoolFixture {
 
     /// Waits until the cell has been given this size and these requests.
     async fn expect_assigned(&self, expected: &str) {
-        eventually(expected, async || {
+        WAIT.assert(expected, async || {
             let assignment = self.fleet.cell.assignment(self.cluster);
             let Some(pool) = assignment.and_then(|mut assignment| assignment.node_pools.pop()) else {
                 return false;

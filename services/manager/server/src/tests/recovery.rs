@@ -21,7 +21,7 @@ use manager_recovery::disaster_recovery::restore::{RecoverOptions, recover_fleet
 use serde_json::json;
 use tempfile::TempDir;
 
-use super::scaling::eventually;
+use super::scaling::WAIT;
 use super::{Harness, PASSWORD, TestCredentials};
 
 scenarios!(
@@ -334,7 +334,7 @@ async fn recovery_refuses_what_it_cannot_restore(site: &mut Site) {
     assert!(matches!(recover(&config).await, Err(RecoveryError::NoDump)));
     let harness = Harness::start_with(config.clone()).await;
     let state = &harness.manager.state;
-    eventually("the manager writes its first dump", async || !objects(&config, "dumps").is_empty()).await;
+    WAIT.assert("the manager writes its first dump", async || !objects(&config, "dumps").is_empty()).await;
     backups::back_up(state).await.unwrap();
     harness.organization("red").await;
     let dumps = objects(&config, "dumps").len();
@@ -396,7 +396,7 @@ async fn a_recovery_names_a_gap_in_the_journal() {
     let config = site.config(None);
     let harness = Harness::start_with(config.clone()).await;
     let state = &harness.manager.state;
-    eventually("the first dump", async || !objects(&config, "dumps").is_empty()).await;
+    WAIT.assert("the first dump", async || !objects(&config, "dumps").is_empty()).await;
     harness.organization("lost").await;
     journal::sync(state).await.unwrap();
     let lost = objects(&config, "journal").pop().unwrap();

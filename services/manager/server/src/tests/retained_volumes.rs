@@ -14,7 +14,7 @@ use manager_lifecycle::recovery::journal;
 use manager_operations::{cloud_sweep, retained_volumes};
 use serde_json::{Value, json};
 
-use super::cloud::{CloudFleet, eventually, volume_item};
+use super::cloud::{CloudFleet, WAIT, volume_item};
 use super::recovery::{Site, restore};
 use super::{Harness, TestCredentials};
 
@@ -162,7 +162,7 @@ async fn machines_count_until_their_leader_confirms_their_end(site: &mut Site) {
     assert_eq!(red.used("machines").await, 2);
     let machines = vec![MachineReport { state: "deleting".to_owned(), ..Default::default() }];
     report(Some(NodePoolReport { id: id.clone(), machines, ..Default::default() })).await;
-    eventually("the report frees one machine", async || red.used("machines").await == 1).await;
+    WAIT.assert("the report frees one machine", async || red.used("machines").await == 1).await;
 
     // A leader without controllers does not end a pool's deletion. The other pool shows that its report was stored.
     let other = json!({"name": "other", "size": 0, "provider": "aws"});
@@ -170,10 +170,10 @@ async fn machines_count_until_their_leader_confirms_their_end(site: &mut Site) {
     red.send(&red.admin, "DELETE /clusters/demo/nodepools/a", 202).await;
     report(Some(NodePoolReport { id: other, message: "stored".to_owned(), ..Default::default() })).await;
     let get_other = async || red.send(&red.admin, "GET /clusters/demo/nodepools/other", 200).await;
-    eventually("the report is stored", async || get_other().await["message"] == "stored").await;
+    WAIT.assert("the report is stored", async || get_other().await["message"] == "stored").await;
     assert_eq!(red.used("machines").await, 1);
     report(Some(NodePoolReport { id, ..Default::default() })).await;
-    eventually("the pool is gone", async || red.used("machines").await == 0).await;
+    WAIT.assert("the pool is gone", async || red.used("machines").await == 0).await;
 
     // A deletion that hangs frees nothing. After it, only the volumes are metered.
     create("b", 201).await;

@@ -16,7 +16,7 @@ use manager_recovery::disaster_recovery::backups::replace_lost_dump;
 use serde_json::{Value, json};
 
 use super::recovery::{Site, bucket};
-use super::scaling::eventually;
+use super::scaling::WAIT;
 use super::{Harness, TestCredentials, TestResponse};
 
 scenarios!(with_site: the_brake_pauses_every_purge, a_restart_does_not_confirm_a_clock);
@@ -200,7 +200,7 @@ async fn a_lost_dump_or_journal_is_replaced_and_applies_the_brake() {
     let mut site = Site::new(None);
     let harness = Harness::start_with(site.config(None)).await;
     let state = &harness.manager.state;
-    eventually("the first dump", async || last_backup_at(state).await.unwrap().is_some()).await;
+    WAIT.assert("the first dump", async || last_backup_at(state).await.unwrap().is_some()).await;
 
     for kind in ["dumps", "journal"] {
         harness.organization(kind).await;
@@ -228,7 +228,7 @@ async fn an_empty_store_at_a_start_applies_the_brake_unless_its_url_is_new() {
         let harness = Harness::start_with(config.clone()).await;
         let state = &harness.manager.state;
         assert_eq!(state.settings().is_brake_applied(), expected);
-        eventually("a dump", async || last_backup_at(state).await.unwrap().is_some()).await;
+        WAIT.assert("a dump", async || last_backup_at(state).await.unwrap().is_some()).await;
         assert_eq!(state.settings().is_brake_applied(), expected);
         harness.stop().await;
         if !expected {
@@ -255,7 +255,7 @@ async fn the_brake_outlasts_an_immediate_restore_of_the_database() {
     let harness = Harness::start_with(site.config(None)).await;
     let operator = harness.operator_token().await;
     let state = &harness.manager.state;
-    eventually("the first dump", async || last_backup_at(state).await.unwrap().is_some()).await;
+    WAIT.assert("the first dump", async || last_backup_at(state).await.unwrap().is_some()).await;
     let dump = state.db.dump().await.unwrap().bytes;
     let config = ManagerConfig { backup: state.config.backup.clone(), ..Harness::config(site.database()) };
     harness

@@ -10,6 +10,7 @@ use std::time::Duration;
 use base_ids::{CellId, ClusterId, FleetMemberId, OrgId};
 use base_net::pki::Ca;
 use base_net::tasks::TaskGroup;
+use base_poll::Wait;
 use dev_fake_cell::{CAPACITY_BYTES, FakeCell, FakeResponse, connect_through};
 use dev_testkit::TestPostgres;
 use fleet_gateway::{Gateway, GatewayConfig};
@@ -27,7 +28,6 @@ use manager_operations::OperationsState;
 use serde_json::json;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
-use tokio::time::Instant;
 
 use super::{Harness, TestCredentials};
 
@@ -37,14 +37,7 @@ const CLUSTERS: &str = "/api/v1/organizations/red/clusters";
 
 /// Shorter than the 10 s after which a call to a cell times out.
 const DEADLINE: Duration = Duration::from_secs(8);
-
-pub(super) async fn eventually(what: &str, condition: impl AsyncFn() -> bool) {
-    let deadline = Instant::now() + DEADLINE;
-    while !condition().await {
-        assert!(Instant::now() < deadline, "not within {DEADLINE:?}: {what}");
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
-}
+pub(super) const WAIT: Wait = Wait::up_to(DEADLINE).every_ms(10);
 
 async fn bind() -> TcpListener {
     TcpListener::bind("127.0.0.1:0").await.unwrap()
@@ -135,7 +128,7 @@ impl TestFleet {
         }
 
         let first_state = &first.manager.state;
-        eventually("the holder has renewed the lease with its cells", async || {
+        WAIT.assert("the holder has renewed the lease with its cells", async || {
             first_state.db.lease("background").await.unwrap().reachable_cells == 3
         })
         .await;
@@ -146,7 +139,7 @@ impl TestFleet {
         let dir = tempfile::tempdir().unwrap();
         let fleet =
             TestFleet { managers, first_database_link, cells, operator, red, ca, tasks, dir, postgres };
-        eventually("the cells are connected", async || fleet.state(1).observed.connected_cells() == 3).await;
+        WAIT.assert("the cells are connected", async || fleet.state(1).observed.connected_cells() == 3).await;
         fleet
     }
 
@@ -181,7 +174,7 @@ impl TestFleet {
     /// Waits until the gateway routes `cluster` to the cell with this index.
     async fn wait_for_route(&self, gateway: &Gateway, cluster: ClusterId, cell: usize) {
         let port = self.cells[cell].1.api_address.port();
-        eventually("the gateway routes to the cell", async || {
+        WAIT.assert("the gateway routes to the cell", async || {
             let routed = connect_through(gateway.addresses()[0], &server_name(&cluster)).await;
             routed.is_ok_and(|(_, actual)| actual == port)
         })
@@ -215,27 +208,27 @@ async fn changes_through_one_manager_reach_the_other() {
     let red_stream = second.changes.subscribe(fleet.red);
     let other_stream = second.changes.subscribe(OrgId::generate());
     let cluster = fleet.create(0, "demo").await;
-    eventually("the event stream is woken", async || red_stream.has_changed().unwrap()).await;
+    WAIT.assert("the event stream is woken", async || red_stream.has_changed().unwrap()).await;
     assert!(!other_stream.has_changed().unwrap());
     fleet.elect(&gateway, cluster, 2, 1).await;
 
     let settings = second.feed.subscribe(Topic::Settings);
     changefeed::announce(fleet.state(0), Topic::Settings).await;
-    eventually("the announcement arrives", async || settings.has_changed().unwrap()).await;
+    WAIT.assert("the announcement arrives", async || settings.has_changed().unwrap()).await;
 
     // The holder of the lease stores the report of a pool that the other manager created.
     let pools = format!("{CLUSTERS}/demo/nodepools");
     let request = Some(json!({"name": "workers", "size": 1}));
     let pool = fleet.managers[1].send(&fleet.operator, "POST", &pools, request).await.expect_status(201);
     let leader = &fleet.cells[2].1;
-    eventually("the pool is assigned", async || !leader.assignment(cluster).unwrap().node_pools.is_empty())
+    WAIT.assert("the pool is assigned", async || !leader.assignment(cluster).unwrap().node_pools.is_empty())
         .await;
     let machines =
         vec![MachineReport { name: "m".to_owned(), state: "joined".to_owned(), ..Default::default() }];
     let node_pools = vec![NodePoolReport { id: pool.text("id"), machines, ..Default::default() }];
     leader.lead(cluster, 1, Some(CloudReport { node_pools, ..Default::default() }));
     let operation = format!("/api/v1/organizations/red/operations/{}", pool.text("operation"));
-    eventually("the operation succeeds", async || {
+    WAIT.assert("the operation succeeds", async || {
         fleet.managers[1].send(&fleet.operator, "GET", &operation, None).await.text("state") == "succeeded"
     })
     .await;
@@ -243,14 +236,14 @@ async fn changes_through_one_manager_reach_the_other() {
     let unannounced =
         sql("UPDATE clusters SET state = 'deleting', purge_requested = 1 WHERE id = $1").bind(cluster);
     fleet.state(0).db.run(unannounced).await.unwrap();
-    eventually("the route is removed", async || gateway.stats().routes == 0).await;
+    WAIT.assert("the route is removed", async || gateway.stats().routes == 0).await;
 
     let TestFleet { managers: [first, second], postgres: _postgres, .. } = fleet;
     let first_id = first.manager.state.config.id.to_string();
     assert!(first.manager.state.lease.is_held() && !second.manager.state.lease.is_held());
     first.stop().await;
     assert_ne!(second.manager.state.db.lease("background").await.unwrap().holder, first_id, "released");
-    eventually("the other manager takes over", async || second.manager.state.lease.is_held()).await;
+    WAIT.assert("the other manager takes over", async || second.manager.state.lease.is_held()).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -267,7 +260,7 @@ async fn a_lost_zone_delays_only_its_own_replicas() {
     fleet.first_database_link.is_cut.send_replace(true);
     for name in ["first-change", "second-change"] {
         fleet.rename_silently(cluster, name).await;
-        eventually("the change arrives", async || {
+        WAIT.assert("the change arrives", async || {
             [1, 2].iter().all(|cell| fleet.has_name(*cell, cluster, name))
         })
         .await;
@@ -276,16 +269,16 @@ async fn a_lost_zone_delays_only_its_own_replicas() {
     let kubeconfig = format!("{CLUSTERS}/{cluster}/kubeconfig");
     fleet.managers[1].send(&fleet.operator, "POST", &kubeconfig, None).await.expect_status(200);
     let is_routed = || second.routes.addresses(cluster).contains(&lost_cell.api_address);
-    eventually("the lagging replica is not routed", async || !is_routed()).await;
+    WAIT.assert("the lagging replica is not routed", async || !is_routed()).await;
 
-    eventually("the lease moves", async || second.lease.is_held()).await;
+    WAIT.assert("the lease moves", async || second.lease.is_held()).await;
     assert!(!fleet.state(0).lease.is_held());
     let during_outage = fleet.create(1, "during-outage").await;
     fleet.elect(&gateway, during_outage, 1, 1).await;
 
     lost_cell.set_frozen(false);
-    eventually("the returning cell catches up", async || fleet.has_name(0, cluster, "second-change")).await;
-    eventually("the replica is routed again", async || is_routed()).await;
+    WAIT.assert("the returning cell catches up", async || fleet.has_name(0, cluster, "second-change")).await;
+    WAIT.assert("the replica is routed again", async || is_routed()).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -300,7 +293,7 @@ async fn routes_outlive_the_database_and_a_silent_manager() {
     fleet.elect(&gateway, cluster, 1, 2).await;
 
     fleet.postgres.kill().unwrap();
-    eventually("the outage is noticed", async || !fleet.state(1).feed.is_current()).await;
+    WAIT.assert("the outage is noticed", async || !fleet.state(1).feed.is_current()).await;
     fleet.elect(&gateway, cluster, 2, 3).await;
     let new_gateway = fleet.gateway(&[fleet.managers[0].manager.rpc_address]).await;
     fleet.wait_for_route(&new_gateway, cluster, 2).await;
@@ -308,7 +301,7 @@ async fn routes_outlive_the_database_and_a_silent_manager() {
     fleet.postgres.restart().unwrap();
     let after = fleet.create(0, "after").await;
     fleet.elect(&gateway, after, 0, 1).await;
-    eventually("a manager holds the lease", async || (0..2).any(|index| fleet.state(index).lease.is_held()))
+    WAIT.assert("a manager holds the lease", async || (0..2).any(|index| fleet.state(index).lease.is_held()))
         .await;
 }
 
@@ -341,7 +334,7 @@ async fn stuck_changes_do_not_delay_another_organization() {
     }
 
     fleet.rename_silently(cluster, "renamed").await;
-    eventually("the change arrives", async || (0..3).all(|cell| fleet.has_name(cell, cluster, "renamed")))
+    WAIT.assert("the change arrives", async || (0..3).all(|cell| fleet.has_name(cell, cluster, "renamed")))
         .await;
     assert!(fleet.state(1).queue.unfinished_count() >= STUCK);
     let gateway = fleet.gateway(&[fleet.managers[1].manager.rpc_address]).await;

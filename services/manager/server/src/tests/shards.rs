@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 use tonic::Code;
 
 use super::Harness;
-use super::isolation::{FakeFleet, eventually};
+use super::isolation::{FakeFleet, WAIT};
 use super::recovery::{Site, bucket};
 
 scenarios!(
@@ -149,11 +149,11 @@ async fn a_hostile_cell_takes_a_bounded_part_of_a_manager(site: &mut Site) {
 
     // The flood starts when the manager opens its next health stream.
     hostile.set_frozen(true);
-    eventually("the stream has ended", async || !state.observed.is_reachable(hostile_id)).await;
+    WAIT.assert("the stream has ended", async || !state.observed.is_reachable(hostile_id)).await;
     hostile.set_response("WatchHealth", FakeResponse::Flood);
     let started = Instant::now();
     hostile.set_frozen(false);
-    eventually("the manager reads the flood", async || hostile.flooded_messages() > 1_000).await;
+    WAIT.assert("the manager reads the flood", async || hostile.flooded_messages() > 1_000).await;
     fleet.create("shop").await;
 
     // Each message is followed by a pause of at least 4 ms. The buffers of the connection hold the rest.
@@ -176,7 +176,7 @@ async fn an_organization_moves_with_its_backups(site: &mut Site) {
     far_cell.set_response("VerifyRestorePoint", FakeResponse::Error(Code::OutOfRange));
     let started = fleet.send("POST", "/move", Some(json!({"shard": "far"}))).await.expect_status(202);
     assert_eq!(started.body["remaining"], 1);
-    eventually("the verification has failed", async || {
+    WAIT.assert("the verification has failed", async || {
         let status = fleet.send("GET", "/shard", None).await.body;
         status["clusters"][0]["problem"]
             .as_str()
@@ -200,7 +200,7 @@ async fn an_organization_moves_with_its_backups(site: &mut Site) {
     let is_told = async || {
         far_cell.assignment(shop).is_some_and(|held| held.directives_json.contains(r#""backup_shard":"far""#))
     };
-    eventually("the new cell may use the backup", is_told).await;
+    WAIT.assert("the new cell may use the backup", is_told).await;
 
     far_cell.set_response("VerifyRestorePoint", FakeResponse::Empty);
     shards::advance(&state.lifecycle, shop).await.unwrap();
@@ -211,7 +211,7 @@ async fn an_organization_moves_with_its_backups(site: &mut Site) {
     // A cell of the old shard that was away may have written again.
     write_backup(config, shop, &old);
     fleet.send("DELETE", "/clusters/shop?purge=true", None).await.expect_status(202);
-    eventually("it is purged", async || state.db.cluster_row(shop).await.unwrap().is_none()).await;
+    WAIT.assert("it is purged", async || state.db.cluster_row(shop).await.unwrap().is_none()).await;
     assert!(object_names(&old).is_empty() && object_names(&new).is_empty());
 }
 
@@ -225,7 +225,7 @@ async fn a_lost_cluster_moves_only_with_a_backup(site: &mut Site) {
 
     // A recovery during a move uses the new shard, whose cells cannot read the backup before the handover.
     far_cell.set_response("AssignCluster", FakeResponse::Error(Code::Unavailable));
-    eventually("the recovery has started", async || {
+    WAIT.assert("the recovery has started", async || {
         let generation = row().await.generation;
         state.db.start_cluster_recovery(shop, generation, &[far_id], fleet.harness.now()).await.unwrap()
     })

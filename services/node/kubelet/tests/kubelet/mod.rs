@@ -7,14 +7,16 @@ mod api;
 mod pods;
 
 use std::collections::BTreeMap;
+use std::panic::AssertUnwindSafe;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use api::FakeApi;
 use base_net::pki::{Ca, CertificateAndKey, CertificateProfile, YEAR};
 use base_net::tasks::TaskGroup;
+use base_poll::Wait;
 use dev_testkit::rerun_in_namespaces;
-use futures::{SinkExt, StreamExt};
+use futures::{FutureExt, SinkExt, StreamExt};
 use node_kubelet::{Kubelet, KubeletConfig, NodeCapacity, ServingConfig};
 use node_runtime::{Containerd, ContainerdConfig, clean_up_runtime, images};
 use serde_json::{Value, json};
@@ -49,7 +51,7 @@ async fn run_with_containerd() {
     network(&dir.join("cni"));
     let tasks = TaskGroup::new();
     let containerd = Containerd::start(runtime(dir), &tasks).await.unwrap();
-    let outcome = tokio::spawn(pod_lifecycle(dir.to_owned())).await;
+    let outcome = AssertUnwindSafe(pod_lifecycle(dir.to_owned())).catch_unwind().await;
     containerd.stop().await;
     clean_up_runtime(containerd.socket(), &[&dir.join("state"), &dir.join("root"), &dir.join("kubelet")])
         .await
@@ -231,15 +233,8 @@ fn pod() -> Value {
 }
 
 async fn wait_for_pod(cluster: &FakeApi, description: &str, condition: impl Fn(&Value) -> bool) -> Value {
-    let mut last = Value::Null;
-    for _ in 0..3000 {
-        last = cluster.get(POD).await.unwrap_or_default();
-        if condition(&last) {
-            return last;
-        }
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
-    panic!("the pod is not {description} within 30 s: {:#}", last["status"]);
+    let read = async || Ok(cluster.get(POD).await.unwrap_or_default());
+    Wait::up_to(Duration::from_secs(30)).every_ms(10).until(description, read, condition).await.unwrap()
 }
 
 fn is_ready(pod: &Value) -> bool {

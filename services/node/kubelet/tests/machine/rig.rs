@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use base_net::pki::{Ca, CertificateProfile, YEAR};
 use base_net::tasks::TaskGroup;
+use base_poll::Wait;
 use dev_testkit::{ApiClient, TestFleet};
 use http::Method;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
@@ -112,13 +113,9 @@ impl NodeRig {
 
     pub async fn eventually(&self, description: &str, predicate: impl AsyncFn() -> bool) {
         let started = Instant::now();
-        while !predicate().await {
-            assert!(
-                started.elapsed() < TIMEOUT,
-                "timed out waiting until: {description}\n{}",
-                self.warnings().await
-            );
-            tokio::time::sleep(Duration::from_millis(100)).await;
+        let wait = Wait::up_to(TIMEOUT).every_ms(100);
+        if let Err(error) = wait.until_true(description, async || Ok(predicate().await)).await {
+            panic!("{error}\n{}", self.warnings().await);
         }
         println!("after {} ms: {description}", started.elapsed().as_millis());
     }

@@ -4,6 +4,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use base_ids::{CellId, ClusterId};
+use base_poll::Wait;
 use futures::future::join_all;
 use store_log::memory::{CrashMode, DiskFaults, MemoryFiles};
 use store_raft::{AssignedCells, HostError, MembershipError, RaftGroup};
@@ -13,14 +14,13 @@ use crate::replicas::{contents, default_config, key, wait_for_revision};
 
 /// Retries `attempt` until it succeeds.
 async fn eventually<T, E: std::fmt::Debug>(description: &str, attempt: impl AsyncFn() -> Result<T, E>) -> T {
-    let deadline = Instant::now() + Duration::from_secs(30);
-    loop {
-        match attempt().await {
-            Ok(response) => return response,
-            Err(error) => assert!(Instant::now() < deadline, "{description}: {error:?}"),
-        }
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    let attempt = async || attempt().await.map_err(|error| anyhow::anyhow!("{error:?}"));
+    Wait::up_to(Duration::from_secs(30))
+        .every_ms(20)
+        .in_real_time()
+        .until_ok(description, attempt)
+        .await
+        .unwrap()
 }
 
 fn ids(cells: &TestCells, indexes: &[usize]) -> Vec<CellId> {

@@ -13,6 +13,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use crate::cells::{TestCells, create, put};
+use base_poll::Wait;
 use parking_lot::Mutex;
 use store_log::memory::CrashMode;
 use store_mvcc::{KeyPrecondition, Revision, StoreKey, WriteCommand, WriteOp};
@@ -26,11 +27,9 @@ fn key(name: &str) -> StoreKey {
 }
 
 async fn wait_for_revision(group: &RaftGroup, revision: Revision) {
-    let deadline = Instant::now() + Duration::from_secs(20);
-    while group.space().revision() < revision {
-        assert!(Instant::now() < deadline, "{group:?} never reached {revision}");
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+    let goal = format!("{group:?} reaches {revision}");
+    let wait = Wait::up_to(Duration::from_secs(20)).every_ms(5);
+    wait.until(&goal, async || Ok(group.space().revision()), |actual| *actual >= revision).await.unwrap();
 }
 
 /// Returns all entries of a replica with their revisions.

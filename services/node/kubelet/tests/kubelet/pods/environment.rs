@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use super::node::{TestNode, container, eventually, idle};
+use super::node::{TestNode, WAIT, container, idle};
 
 pub async fn resolv_conf_follows_dns_policy(node: &TestNode) {
     let dns_config = json!({ "nameservers": ["192.0.2.53"], "searches": ["own.test"], "options": [{ "name": "ndots", "value": "2" }] });
@@ -32,7 +32,7 @@ pub async fn a_host_path_is_waited_for_until_it_has_its_type(node: &TestNode) {
     );
     let mounts = paths.map(|(name, _)| json!({ "name": name, "mountPath": format!("/{name}") }));
     node.create("typed", idle(json!({ "volumeMounts": mounts }), json!({ "volumes": volumes }))).await;
-    eventually("the directory is rejected", async || node.api.has_event("typed is not a file").await).await;
+    WAIT.assert("the directory is rejected", async || node.api.has_event("typed is not a file").await).await;
     node.shell("rmdir typed; echo now > typed");
     node.ready("typed").await;
     assert_eq!(node.exec("typed", "cat /made /typed").await, "now");
@@ -55,7 +55,7 @@ pub async fn container_over_memory_limit_is_reported_as_oom_killed(node: &TestNo
 pub async fn a_pod_with_a_mistyped_bandwidth_can_be_deleted(node: &TestNode) {
     let annotations = json!({ "kubernetes.io/egress-bandwidth": "10Mbit" });
     node.create_annotated("mistyped", annotations, idle(json!({}), json!({}))).await;
-    eventually("the rate is refused", async || node.api.has_event("egress-bandwidth is not a").await).await;
+    WAIT.assert("the rate is refused", async || node.api.has_event("egress-bandwidth is not a").await).await;
     node.begin_deletion("mistyped", 1).await;
     node.wait_deleted("mistyped").await;
 }

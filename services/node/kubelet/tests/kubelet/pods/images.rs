@@ -11,7 +11,7 @@ use node_runtime::images::demo_from_host_busybox;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
-use super::node::{TestNode, eventually, idle};
+use super::node::{TestNode, WAIT, idle};
 
 /// Configures the shell as the credential provider for `*.cloud.test`. It records its requests.
 pub const PROVIDERS: &str = r#"
@@ -69,7 +69,7 @@ pub async fn pulls_run_in_parallel_with_node_credentials(node: &TestNode) {
     }
 
     let have_begun = async |count: usize| {
-        eventually("pulls begin", async || gate.borrow().requested.len() >= count).await;
+        WAIT.assert("pulls begin", async || gate.borrow().requested.len() >= count).await;
         // Wait long enough to detect a pull beyond the limit.
         tokio::time::sleep(Duration::from_millis(500)).await;
         assert_eq!(gate.borrow().requested.len(), count);
@@ -102,7 +102,7 @@ pub async fn image_can_be_mounted_as_volume(node: &TestNode) {
     let archive = demo_from_host_busybox(3).await.unwrap();
     archive.write_to(&node.dir.join("images")).unwrap();
     let snapshotter = node.cri.features().await.unwrap().snapshotter;
-    eventually("the tar is imported", async || {
+    WAIT.assert("the tar is imported", async || {
         node.cri.image_status(&archive.reference).await.unwrap().is_some()
     })
     .await;
@@ -123,7 +123,7 @@ pub async fn image_can_be_mounted_as_volume(node: &TestNode) {
     assert!(node.shell(&list).contains("View"));
     node.begin_deletion("reader", 0).await;
     node.wait_deleted("reader").await;
-    eventually("the view is removed with its pod", async || node.shell(&list).is_empty()).await;
+    WAIT.assert("the view is removed with its pod", async || node.shell(&list).is_empty()).await;
 }
 
 /// Serves a version of `demo` as any image of `host`.

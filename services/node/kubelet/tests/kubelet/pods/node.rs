@@ -4,11 +4,12 @@ use std::panic::AssertUnwindSafe;
 use std::path::PathBuf;
 use std::process::Command;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use base_clock::{Clock, SharedClock};
 use base_net::pki::Ca;
 use base_net::tasks::TaskGroup;
+use base_poll::Wait;
 use futures::FutureExt;
 use jiff::{SignedDuration, Timestamp};
 use node_kubelet::{CgroupManager, Kubelet, KubeletConfig};
@@ -24,6 +25,7 @@ pub const DEMO: &str = "roadstead.local/demo:1";
 pub const IDLE: &str = "trap 'exit 0' TERM; sleep 1000 & wait";
 
 const TIMEOUT: Duration = Duration::from_secs(180);
+pub const WAIT: Wait = Wait::up_to(TIMEOUT).every_ms(100);
 
 pub struct TestNode {
     pub dir: PathBuf,
@@ -78,7 +80,7 @@ pub fn on_a_node_with_max_pods(max_pods: u32, test: impl AsyncFnOnce(&TestNode))
         node.kill_kubelet().await;
         containerd.stop().await;
         let cgroups = CgroupManager::detect(&node.config.cgroup_root).unwrap();
-        eventually("the node's cgroups are gone", async || {
+        WAIT.assert("the node's cgroups are gone", async || {
             clean_up_runtime(containerd.socket(), &[]).await.is_ok() && cgroups.remove_all().is_ok()
         })
         .await;
@@ -177,7 +179,7 @@ impl TestNode {
                 .await
                 .is_ok_and(|sandboxes| sandboxes.is_empty())
         };
-        eventually(&format!("{name} has no sandbox"), has_none).await;
+        WAIT.assert(&format!("{name} has no sandbox"), has_none).await;
     }
 
     pub async fn pod(&self, name: &str) -> Value {
@@ -186,15 +188,8 @@ impl TestNode {
 
     /// Waits until the pod satisfies `predicate`, and returns it.
     pub async fn wait_for(&self, name: &str, description: &str, predicate: impl Fn(&Value) -> bool) -> Value {
-        let since = Instant::now();
-        loop {
-            let pod = self.pod(name).await;
-            if predicate(&pod) {
-                return pod;
-            }
-            assert!(since.elapsed() < TIMEOUT, "{name} is not {description}: {}", pod["status"]);
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+        let goal = format!("{name} is {description}");
+        WAIT.every_ms(50).until(&goal, async || Ok(self.pod(name).await), predicate).await.unwrap()
     }
 
     pub async fn ready(&self, name: &str) -> Value {
@@ -249,7 +244,7 @@ impl TestNode {
 
     /// Waits until the pod's journal equals `journal`.
     pub async fn wait_for_journal(&self, name: &str, journal: &str) {
-        eventually(&format!("{name} notes {journal:?}"), async || self.journal(name).len() >= journal.len())
+        WAIT.assert(&format!("{name} notes {journal:?}"), async || self.journal(name).len() >= journal.len())
             .await;
         assert_eq!(self.journal(name), journal, "{name}");
     }
@@ -293,14 +288,6 @@ pub fn container_id(pod: &Value, index: usize) -> String {
 pub fn condition<'a>(pod: &'a Value, kind: &str) -> &'a Value {
     let mut conditions = pod["status"]["conditions"].as_array().into_iter().flatten();
     conditions.find(|entry| entry["type"] == kind).unwrap_or(&Value::Null)
-}
-
-pub async fn eventually(description: &str, predicate: impl AsyncFn() -> bool) {
-    let since = Instant::now();
-    while !predicate().await {
-        assert!(since.elapsed() < TIMEOUT, "timed out waiting until: {description}");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
 }
 
 fn normalize_whitespace(bytes: &[u8]) -> String {

@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use super::node::{TestNode, container, container_id, eventually, idle};
+use super::node::{TestNode, WAIT, container, container_id, idle};
 
 pub async fn restricted_pod_is_confined_by_its_security_context(node: &TestNode) {
     let profile = json!({ "defaultAction": "SCMP_ACT_ALLOW", "syscalls": [{ "names": ["mkdir", "mkdirat"], "action": "SCMP_ACT_ERRNO" }] });
@@ -98,7 +98,7 @@ pub async fn unsatisfiable_pods_are_rejected(node: &TestNode) {
 pub async fn user_namespace_is_used_or_pod_does_not_start(node: &TestNode) {
     if node.cri.features().await.unwrap().user_namespaces.is_empty() {
         node.create("own-users", idle(json!({}), json!({ "hostUsers": false }))).await;
-        eventually("hostUsers is refused", async || {
+        WAIT.assert("hostUsers is refused", async || {
             node.api.has_event("does not support user namespaces").await
         })
         .await;
@@ -136,7 +136,7 @@ pub async fn strict_groups_are_reported_or_refused(node: &TestNode) {
     } else {
         node.wait_for_status("strict", "/reason", "SupplementalGroupsPolicyNotSupported").await;
     }
-    eventually("the Node reports whether the policy is supported", async || {
+    WAIT.assert("the Node reports whether the policy is supported", async || {
         let reported = node.api.get("/api/v1/nodes/n1").await.unwrap_or_default();
         reported["status"]["features"]["supplementalGroupsPolicy"] == is_supported
     })

@@ -8,7 +8,7 @@ use futures::future::LocalBoxFuture;
 use jiff::SignedDuration;
 use serde_json::json;
 
-use super::node::{TestNode, command, container, container_id, eventually, idle, path};
+use super::node::{TestNode, WAIT, command, container, container_id, idle, path};
 
 /// Environment variable for longer runs: the number of rounds in which the kubelet is killed at timed
 /// intervals while pods start and stop. These runs are not reproducible, so each bug they find becomes its
@@ -129,7 +129,7 @@ async fn the_runtime_loses_a_task(node: &TestNode) {
         .unwrap()
         .replace("containerd://", "");
     node.shell(&format!("ctr -a $PWD/containerd.sock -n k8s.io tasks start --detach --null-io {id}"));
-    eventually("its container is removed", async || node.cri.remove_container(&id).await.is_ok()).await;
+    WAIT.assert("its container is removed", async || node.cri.remove_container(&id).await.is_ok()).await;
     remove(node, "lossy").await;
 }
 
@@ -255,7 +255,7 @@ async fn a_sandbox_dies(node: &TestNode) {
     node.wait_for_journal("homeless", "init up term init up").await;
     let new = node.wait_for_status("homeless", "/containerStatuses/0/restartCount", 1).await;
     assert_eq!(new["status"]["podIPs"], json!([{ "ip": new["status"]["podIP"] }]));
-    eventually("its old address is released", async || !address.exists()).await;
+    WAIT.assert("its old address is released", async || !address.exists()).await;
     remove(node, "homeless").await;
 }
 
