@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use base_poll::Wait;
 use dev_testkit::{FleetOptions, Kubectl, TestFleet, TestPostgres, check_time};
 use fleet_model::access::ClusterAccessToken;
 use nix::sys::signal::{Signal, kill};
@@ -85,11 +86,8 @@ fn kubectl_survives_outages(fleet: &TestFleet, postgres: &mut TestPostgres, kube
     postgres.kill()?;
     use_cluster("kubectl without a database")?;
     postgres.restart()?;
-    let deadline = Instant::now() + Duration::from_secs(60);
-    while let Err(error) = roadstead(fleet, "access list --cluster demo") {
-        ensure!(Instant::now() < deadline, "the manager does not reconnect: {error}");
-        std::thread::sleep(Duration::from_millis(200));
-    }
+    Wait::up_to(Duration::from_secs(60))
+        .blocking_until_ok("the manager reconnects", || roadstead(fleet, "access list --cluster demo"))?;
     Ok(())
 }
 

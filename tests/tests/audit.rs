@@ -18,6 +18,7 @@ const SECRETS: &str = "/api/v1/namespaces/default/secrets";
 const REQUESTS: &str = "/apis/certificates.k8s.io/v1/certificatesigningrequests";
 const ORG: &str = "/api/v1/organizations/acme";
 const SHOP: &str = "/api/v1/organizations/acme/clusters/shop";
+const WAIT: Wait = Wait::up_to(Duration::from_secs(120));
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
@@ -30,16 +31,10 @@ async fn the_audit_log_shows_who_deleted_an_object() -> Result<()> {
     cli("cluster hibernate demo --org demo --yes")?;
 
     // A search waits for queued events only briefly.
-    let mut log = Value::Null;
-    for _ in 0..120 {
-        log = serde_json::from_str(&cli(
-            "audit list --cluster demo --org demo --resource configmaps --name web -o json",
-        )?)?;
-        if log["items"][1].is_object() {
-            break;
-        }
-        tokio::time::sleep(Duration::from_millis(500)).await;
-    }
+    let search = "audit list --cluster demo --org demo --resource configmaps --name web -o json";
+    let read = async || Ok(serde_json::from_str::<Value>(&cli(search)?)?);
+    let wait = Wait::up_to(Duration::from_secs(60));
+    let log = wait.until("both events are logged", read, |log| log["items"][1].is_object()).await?;
     let deletion = &log["items"][0];
     ensure!(deletion["verb"] == "delete" && deletion["responseStatus"]["code"] == 200, "{log}");
     ensure!(deletion["user"]["username"].is_string() && deletion["sourceIPs"][0].is_string(), "{log}");
@@ -61,7 +56,7 @@ async fn an_attacker_cannot_choose_what_the_log_keeps_long() -> Result<()> {
         manager.patch::<Value>(&format!("{ORG}/subscription"), &json!({"plan": "small"})).await?;
         post(&manager, &format!("{ORG}/clusters"), json!({"name": "shop"})).await?;
 
-        let admin = eventually(async || kubeconfig(&manager).await).await?;
+        let admin = WAIT.until_ok("a kubeconfig", async || kubeconfig(&manager).await).await?;
         let ann = use_derived_credentials(&fleet, &manager, &admin).await?;
         let search =
             format!("audit list --cluster shop --org acme --user {ann} --resource secrets --name bank");
@@ -72,7 +67,7 @@ async fn an_attacker_cannot_choose_what_the_log_keeps_long() -> Result<()> {
             ensure!(results == ["denied 401", "denied 401", "ok", "ok"], "{table}");
             Ok(())
         };
-        eventually(find_events).await?;
+        WAIT.until_ok("the events are logged", find_events).await?;
 
         flood(&manager, &admin).await?;
         find_events().await
@@ -136,7 +131,7 @@ async fn flood(manager: &ManagerClient, admin: &Kubeconfig) -> Result<()> {
     for _ in 0..1200 {
         ensure!(eve.call(Method::DELETE, &path, None).await?.0 == 403);
     }
-    eventually(async || {
+    WAIT.until_ok("the gap is reported", async || {
         let page: Value = manager.get(&format!("{SHOP}/audit-events?limit=1")).await?;
         let gap = text(&page["gaps"][0])?;
         ensure!(gap.contains("quota") && gap.contains("system:serviceaccount:default:eve"), "{gap}");
@@ -169,9 +164,11 @@ async fn certificate(
         ensure!(code == 200, "{body}");
     }
 
-    let signed =
-        eventually(async || Ok(text(&requester.get(&path).await?["status"]["certificate"])?.to_owned()))
-            .await?;
+    let signed = WAIT
+        .until_ok("the certificate", async || {
+            Ok(text(&requester.get(&path).await?["status"]["certificate"])?.to_owned())
+        })
+        .await?;
     let cert_pem = String::from_utf8(STANDARD.decode(signed)?)?;
     ApiClient::new(&Kubeconfig { cert_pem, key_pem, ..cluster.clone() })
 }
@@ -190,9 +187,4 @@ async fn post(client: &ManagerClient, path: &str, body: Value) -> Result<Value> 
 
 fn text(value: &Value) -> Result<&str> {
     value.as_str().with_context(|| format!("{value} is not a string"))
-}
-
-/// Repeats `attempt` until it succeeds, and returns its last error after two minutes.
-async fn eventually<T>(attempt: impl AsyncFn() -> Result<T>) -> Result<T> {
-    Wait::up_to(Duration::from_secs(120)).until_ok("the check passes", attempt).await
 }

@@ -4,7 +4,7 @@ use std::io::Write;
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use base_poll::Wait;
@@ -441,16 +441,11 @@ fn kubeconfig_is_revoked_with_its_owner(fleet: &TestFleet) -> Result<()> {
     let allowed = |text: &str| runtime.block_on(api(text)?.get(namespaces));
     let expect_unauthorized = |text: &str| -> Result<()> {
         let api = api(text)?;
-        let deadline = Instant::now() + Duration::from_secs(20);
-        loop {
-            let (code, body) = runtime.block_on(api.call(reqwest::Method::GET, namespaces, None))?;
-            if code == 401 {
-                ensure!(body["kind"] == "Status" && body["message"] == "Unauthorized", "{body}");
-                return Ok(());
-            }
-            ensure!(Instant::now() < deadline, "still authenticated: {code} {body}");
-            std::thread::sleep(Duration::from_millis(50));
-        }
+        let read = || runtime.block_on(api.call(reqwest::Method::GET, namespaces, None));
+        let wait = Wait::up_to(Duration::from_secs(20)).every_ms(50);
+        let (_, body) = wait.blocking_until("the credential is rejected", read, |(code, _)| *code == 401)?;
+        ensure!(body["kind"] == "Status" && body["message"] == "Unauthorized", "{body}");
+        Ok(())
     };
     let join =
         |inviter: &CliUser<'_>, user: &CliUser<'_>, email: &str, role: &str, password: &str| -> Result<()> {
@@ -677,11 +672,9 @@ fn pools_and_operations(fleet: &TestFleet) -> Result<()> {
 
     // Without waiting, the deletion completes in the background.
     ann.run("cluster delete pools --yes --wait=false")?.ok()?;
-    let deadline = Instant::now() + Duration::from_secs(60);
-    while ann.run("operation list --state running")?.ok()?.contains("cluster.delete") {
-        ensure!(Instant::now() < deadline, "the cluster was not deleted");
-        std::thread::sleep(Duration::from_millis(200));
-    }
+    let running = || ann.run("operation list --state running")?.ok();
+    let wait = Wait::up_to(Duration::from_secs(60));
+    wait.blocking_until("the cluster is deleted", running, |list| !list.contains("cluster.delete"))?;
     Ok(())
 }
 

@@ -292,15 +292,11 @@ spec:
         }
         let reported = async {
             self.resize(2).await?;
-            let deadline = Instant::now() + LONG_TIMEOUT;
-            loop {
-                let pool = self.pool().await?;
-                if pool.message.as_deref().is_some_and(|message| message.contains("not available")) {
-                    return Ok(());
-                }
-                ensure!(Instant::now() < deadline, "the pool reports no error: {pool:?}");
-                tokio::time::sleep(Duration::from_millis(500)).await;
-            }
+            let read = async || Ok(self.pool().await?.message.unwrap_or_default());
+            let wait = Wait::up_to(LONG_TIMEOUT).every_ms(500);
+            wait.until("the pool reports an error", read, |message| message.contains("not available"))
+                .await?;
+            Ok(())
         };
         let reported: Result<()> = reported.await;
         for pid in &pids {

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use base_poll::Wait;
 use dev_testkit::{ApiClient, FleetOptions, Kubeconfig, Kubectl, TestFleet};
 use serde_json::Value;
 
@@ -163,11 +164,9 @@ fn controllers_manage_a_deployment() -> Result<()> {
         "",
         WAIT_TIMEOUT,
     )?;
-    let deadline = std::time::Instant::now() + WAIT_TIMEOUT;
-    while !kubectl.ok("get replicasets,pods -l app=web -o name")?.trim().is_empty() {
-        ensure!(std::time::Instant::now() < deadline, "the garbage collector did not delete all dependents");
-        std::thread::sleep(Duration::from_millis(200));
-    }
+    let list = || kubectl.ok("get replicasets,pods -l app=web -o name");
+    Wait::up_to(WAIT_TIMEOUT)
+        .blocking_until("all dependents are deleted", list, |names| names.trim().is_empty())?;
     Ok(())
 }
 

@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use base_poll::Wait;
 use dev_testkit::{ApiClient, FleetOptions, Kubectl, TestFleet, time_limit};
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -588,11 +589,9 @@ fn crd_deletion(kubectl: &Kubectl) -> Result<()> {
         refused.stderr
     );
 
-    let deadline = Instant::now() + WAIT_TIMEOUT;
-    while kubectl.ok("get ct -o name")?.trim() != "crontab.stable.example.com/n1" {
-        ensure!(Instant::now() < deadline, "objects are left");
-        std::thread::sleep(Duration::from_millis(200));
-    }
+    let list = || kubectl.ok("get ct -o name");
+    Wait::up_to(WAIT_TIMEOUT)
+        .blocking_until("only n1 is left", list, |names| names.trim() == "crontab.stable.example.com/n1")?;
 
     kubectl
         .ok_with(&["patch", "ct", "n1", "--type=merge", "-p", r#"{"metadata":{"finalizers":null}}"#], "")?;

@@ -2,9 +2,10 @@
 
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use base_poll::Wait;
 use dev_testkit::{ApiClient, FleetOptions, TestFleet, command_with_death_signal};
 use nix::sys::signal::Signal;
 use reqwest::Method;
@@ -33,15 +34,11 @@ fn cell_and_gateway_serve_without_a_manager() -> Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
         let api = ApiClient::new(&fleet.kubeconfig()?)?;
-        let deadline = Instant::now() + Duration::from_secs(20);
         let path = "/api/v1/namespaces/default/configmaps";
-        while api.call(Method::GET, &format!("{path}/before"), None).await.map_or(0, |(code, _)| code) != 200
-        {
-            ensure!(Instant::now() < deadline, "no response without a manager");
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
+        let is_served = async || Ok(api.call(Method::GET, &format!("{path}/before"), None).await?.0 == 200);
+        Wait::up_to(Duration::from_secs(20)).until_true("a response without a manager", is_served).await?;
         api.create(path, &json!({"metadata": {"name": "without-a-manager"}})).await?;
-        Ok(())
+        anyhow::Ok(())
     })?;
     Ok(())
 }

@@ -433,20 +433,8 @@ fn crash_round(
     fleet.restart()?;
 
     // The client lost its response and retries with the same key. Exactly one cluster must exist.
-    let cluster = runtime.block_on(async {
-        let deadline = Instant::now() + TIMEOUT;
-        loop {
-            match client.create_cluster(acme, &CreateCluster::named(name.clone())).await {
-                Ok(cluster) => return anyhow::Ok(cluster),
-                Err(error) if Instant::now() < deadline => {
-                    let is_transient = matches!(error.status(), Some(409 | 503) | None);
-                    ensure!(is_transient, "round {round}: {error}");
-                    tokio::time::sleep(Duration::from_millis(200)).await;
-                }
-                Err(error) => bail!("round {round}: {error}"),
-            }
-        }
-    })?;
+    let create = async || client.create_cluster(acme, &CreateCluster::named(name.clone())).await;
+    let cluster = runtime.block_on(retry_transient(&format!("round {round}"), create))?;
     runtime.block_on(async {
         wait_until(|| async {
             let clusters = client.clusters(acme).await?;
@@ -523,18 +511,8 @@ fn join_token_is_created_once(
     fleet.restart()?;
 
     runtime.block_on(async {
-        let deadline = Instant::now() + TIMEOUT;
-        let token = loop {
-            match client.create_join_token(acme, id, &request).await {
-                Ok(token) => break token,
-                Err(error) if Instant::now() < deadline => {
-                    let is_transient = matches!(error.status(), Some(409 | 503) | None);
-                    ensure!(is_transient, "{error}");
-                    tokio::time::sleep(Duration::from_millis(200)).await;
-                }
-                Err(error) => bail!("{error}"),
-            }
-        };
+        let create = async || client.create_join_token(acme, id, &request).await;
+        let token = retry_transient("the token is created", create).await?;
 
         // Use a new client, because the idempotency key was only for that request.
         let client = fleet.client()?;
@@ -551,6 +529,15 @@ fn join_token_is_created_once(
         );
         anyhow::Ok(())
     })
+}
+
+/// Repeats `request` after a conflict or while the manager is unavailable. Fails at once on any other error.
+async fn retry_transient<T>(goal: &str, request: impl AsyncFn() -> Result<T, ClientError>) -> Result<T> {
+    let attempt = async || match request().await {
+        Err(error) if matches!(error.status(), Some(409 | 503) | None) => Err(error.into()),
+        outcome => Ok(outcome),
+    };
+    Wait::up_to(TIMEOUT).every_ms(200).until_ok(goal, attempt).await?.with_context(|| goal.to_owned())
 }
 
 async fn wait_until(condition: impl AsyncFnMut() -> Result<bool>) -> Result<()> {

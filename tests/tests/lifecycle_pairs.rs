@@ -5,6 +5,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
+use base_poll::Wait;
 use client_rest::ManagerClient;
 use dev_testkit::{FleetOptions, Scenarios, TestFleet};
 use futures::future::join;
@@ -99,11 +100,8 @@ async fn check(client: &ManagerClient, pair: [&str; 2]) -> Result<()> {
             "{cluster} after {operations:?}"
         );
     }
-    let deadline = Instant::now() + SETTLE_TIMEOUT;
-    while let Err(error) = client.get::<Value>(&format!("{path}/proxy/api/v1/namespaces/default")).await {
-        ensure!(Instant::now() < deadline, "the cluster does not serve: {error}");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    let read = async || Ok(client.get::<Value>(&format!("{path}/proxy/api/v1/namespaces/default")).await?);
+    Wait::up_to(SETTLE_TIMEOUT).every_ms(100).until_ok("the cluster serves", read).await?;
     Ok(())
 }
 

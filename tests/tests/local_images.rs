@@ -5,9 +5,10 @@ use std::net::UdpSocket;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use base_poll::Wait;
 use dev_testkit::{FleetOptions, Kubectl, TestFleet, stdout_of};
 use tempfile::TempDir;
 
@@ -105,11 +106,8 @@ fn a_loaded_image_is_stored_until_its_cluster_is_purged() -> Result<()> {
     shell.run("roadstead image load hello.tar --cluster demo")?;
     ensure!(stored().len() == 2, "{:?}", stored());
     shell.run("roadstead cluster delete blue --yes; roadstead cluster delete demo --purge --yes")?;
-    let deadline = Instant::now() + TIMEOUT;
-    while stored() != of_blue {
-        ensure!(Instant::now() < deadline, "expected {of_blue:?}, but found {:?}", stored());
-        std::thread::sleep(Duration::from_millis(100));
-    }
+    let goal = format!("only {of_blue:?} is stored");
+    Wait::up_to(TIMEOUT).blocking_until(&goal, || Ok(stored()), |images| *images == of_blue)?;
     Ok(())
 }
 

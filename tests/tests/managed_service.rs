@@ -22,6 +22,7 @@ use serde_json::{Value, json};
 const ORG: &str = "/api/v1/organizations/acme";
 const SHOP: &str = "/api/v1/organizations/acme/clusters/shop";
 const TIMEOUT: Duration = Duration::from_secs(120);
+const WAIT: Wait = Wait::up_to(TIMEOUT).every_ms(100);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs PostgreSQL and an SMTP server; run `cargo xtask test --system`"]
@@ -68,7 +69,7 @@ async fn run_story(managers: &TwoManagers, smtp: &SmtpServer) -> Result<()> {
         .clients(text(&post(&anonymous[0], "/api/v1/token-exchanges", exchange).await?, "secret")?)?;
     let clusters = format!("{ORG}/clusters");
     post(&ci[1], &clusters, json!({"name": "shop", "kubernetes_version": "1.35"})).await?;
-    eventually(async || expect_minor(&ann[0], "35").await).await?;
+    WAIT.until_ok("version 1.35", async || expect_minor(&ann[0], "35").await).await?;
     let settings: Value = ann[0].get(&format!("{SHOP}/settings")).await?;
     ensure!(
         settings["restrict_cloud_resources"] == true,
@@ -86,7 +87,7 @@ async fn run_story(managers: &TwoManagers, smtp: &SmtpServer) -> Result<()> {
     let deployment = json!({"metadata": {"name": "web"}, "spec": {"replicas": 0, "selector": {"matchLabels": labels},
         "template": {"metadata": {"labels": labels}, "spec": {"containers": containers}}}});
     // A controller aggregates the rules of `edit` shortly after the cluster is created.
-    eventually(async || post(&bob[0], &deployments, deployment.clone()).await).await?;
+    WAIT.until_ok("a deployment", async || post(&bob[0], &deployments, deployment.clone()).await).await?;
     let review = json!({"spec": {"resourceAttributes": {"namespace": "default", "verb": "list", "resource": "secrets"}}});
     let reviews = format!("{SHOP}/proxy/apis/authorization.k8s.io/v1/selfsubjectaccessreviews");
     let elsewhere = post(&bob[1], &reviews, review).await?;
@@ -100,7 +101,7 @@ async fn run_story(managers: &TwoManagers, smtp: &SmtpServer) -> Result<()> {
     ensure!(refusal.to_string().contains("limit 3, used 3"), "{refusal}");
 
     bob[1].delete(&format!("{deployments}/web")).await?;
-    eventually(async || {
+    WAIT.until_ok("the deletion is logged", async || {
         let found: Value =
             ann[0].get(&format!("{SHOP}/audit-events?verb=delete&resource=deployments&name=web")).await?;
         ensure!(found["items"][0]["user"]["username"] == "sso:bob@example.com", "{found}");
@@ -119,7 +120,7 @@ async fn run_story(managers: &TwoManagers, smtp: &SmtpServer) -> Result<()> {
     for name in ["shop", "second", "third"] {
         ann[0].delete(&format!("{clusters}/{name}")).await?;
     }
-    eventually(async || check_statement(&ann[1], 3).await).await
+    WAIT.until_ok("the statement", async || check_statement(&ann[1], 3).await).await
 }
 
 async fn rotate_upgrade_and_roll_back(ann: &[ManagerClient; 2]) -> Result<()> {
@@ -129,12 +130,13 @@ async fn rotate_upgrade_and_roll_back(ann: &[ManagerClient; 2]) -> Result<()> {
         ("rollback", json!({}), "35"),
     ] {
         let started: Operation = ann[0].post(&format!("{SHOP}/{action}"), Some(&body)).await?;
-        let ended = eventually(async || {
-            let operation: Operation = ann[1].get(&format!("{ORG}/operations/{}", started.id)).await?;
-            ensure!(!operation.is_running(), "{operation:?}");
-            Ok(operation)
-        })
-        .await?;
+        let ended = WAIT
+            .until_ok("the operation ends", async || {
+                let operation: Operation = ann[1].get(&format!("{ORG}/operations/{}", started.id)).await?;
+                ensure!(!operation.is_running(), "{operation:?}");
+                Ok(operation)
+            })
+            .await?;
         ensure!(ended.state == OperationState::Succeeded, "{ended:?}");
         expect_minor(&ann[0], minor).await?;
     }
@@ -208,8 +210,8 @@ async fn the_commands_work_and_a_crash_changes_no_statement() -> Result<()> {
     fleet.kill()?;
     fleet.restart()?;
     let client = fleet.client()?;
-    eventually(async || Ok(client.delete(SHOP).await?)).await?;
-    eventually(async || check_statement(&client, 1).await).await
+    WAIT.until_ok("the deletion", async || Ok(client.delete(SHOP).await?)).await?;
+    WAIT.until_ok("the statement", async || check_statement(&client, 1).await).await
 }
 
 fn run_commands(fleet: &TestFleet, issuer: &FakeIssuer) -> Result<()> {
@@ -315,7 +317,7 @@ impl TwoManagers {
             second: spawn_child(command)?,
         };
         let [_, second] = managers.clients(&std::fs::read_to_string(data.join("admin.token"))?)?;
-        eventually(async || {
+        WAIT.until_ok("the second manager reaches the cell", async || {
             let cells: Value = second.get("/api/v1/cells").await?;
             ensure!(cells["items"][0]["reachable"] == true, "{cells}");
             Ok(())
@@ -377,9 +379,4 @@ async fn post(client: &ManagerClient, path: &str, body: Value) -> Result<Value> 
 
 fn text<'a>(object: &'a Value, field: &str) -> Result<&'a str> {
     object[field].as_str().with_context(|| format!("no {field} in {object}"))
-}
-
-/// Repeats `attempt` until it succeeds, and returns its last error after [`TIMEOUT`].
-async fn eventually<T>(attempt: impl AsyncFn() -> Result<T>) -> Result<T> {
-    Wait::up_to(TIMEOUT).every_ms(100).until_ok("the check passes", attempt).await
 }

@@ -9,6 +9,7 @@ use std::process::{Child, ChildStdout, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
+use base_poll::Wait;
 use dev_testkit::{FleetOptions, Kubectl, Scenarios, TestFleet, check_time, is_root};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -205,11 +206,7 @@ fn stalled_clients_do_not_block_others(fleet: &TestFleet, kubectl: &Kubectl) -> 
     drop(stalled);
 
     // The node must close the sessions. containerd keeps their processes, which stay blocked on their output.
-    let deadline = Instant::now() + WAIT_TIMEOUT;
-    while sessions(fleet)? > 0 {
-        ensure!(Instant::now() < deadline, "{} sessions outlive their clients", sessions(fleet)?);
-        std::thread::sleep(Duration::from_millis(500));
-    }
+    Wait::up_to(WAIT_TIMEOUT).blocking_until("all sessions end", || sessions(fleet), |count| *count == 0)?;
     Ok(())
 }
 

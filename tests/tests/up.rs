@@ -6,6 +6,7 @@ use std::process::Stdio;
 
 use anyhow::{Context, Result, ensure};
 use base_net::pki::{Ca, CertificateProfile, YEAR};
+use base_poll::Wait;
 use dev_testkit::{ApiClient, FleetOptions, Kubeconfig, TestFleet, free_port};
 use fleet_model::{ClusterState, CreateCluster};
 use nix::sys::signal::{Signal, killpg};
@@ -187,11 +188,8 @@ fn corrupt_files_and_restart(fleet: &mut TestFleet) -> Result<()> {
         let cluster = runtime.block_on(fleet.client()?.cluster(&org, &name.parse::<base_ids::Slug>()?))?;
         Ok(cluster.state == ClusterState::Ready)
     };
-    let deadline = std::time::Instant::now() + std::time::Duration::from_secs(30);
-    while !ready(fleet, "fine")? {
-        ensure!(std::time::Instant::now() < deadline, "no second cluster");
-        std::thread::sleep(std::time::Duration::from_millis(50));
-    }
+    let wait = Wait::up_to(std::time::Duration::from_secs(30)).every_ms(50);
+    wait.blocking_until("the second cluster is ready", || ready(fleet, "fine"), |is_ready| *is_ready)?;
     let serves = |fleet: &TestFleet, name: &str| -> Result<()> {
         let text = fleet.roadstead(&["cluster", "kubeconfig", "--certificate", name, "--org", "demo"])?;
         let api = ApiClient::new(&Kubeconfig::parse(&text)?)?;

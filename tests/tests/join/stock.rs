@@ -1,6 +1,7 @@
 //! Tests the server side of joining with upstream's kubeadm and kubelet. Neither program runs here.
 
 use anyhow::{Context, Result, ensure};
+use base_poll::Wait;
 use dev_testkit::{Kubectl, TestFleet, TestMachine};
 use serde_json::{Value, json};
 
@@ -74,11 +75,8 @@ pub fn companion_provides_the_tunnel(
 
     let companion = start()?;
     kubectl.wait_for_output(pod, "there", WAIT_TIMEOUT)?;
-    let started = std::time::Instant::now();
-    while !machine.dir_path("net.d/10-roadstead.conflist").exists() {
-        ensure!(started.elapsed() < WAIT_TIMEOUT, "the companion wrote no CNI configuration");
-        std::thread::sleep(std::time::Duration::from_millis(50));
-    }
+    let config = machine.dir_path("net.d/10-roadstead.conflist");
+    Wait::up_to(WAIT_TIMEOUT).blocking_until_ok("the CNI configuration exists", || Ok(config.metadata()?))?;
 
     companion.stop()?;
     kubectl.ok(pod).context("the tunnel has stopped with the companion")?;

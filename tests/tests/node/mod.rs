@@ -352,11 +352,8 @@ fn rollback_and_scale(kubectl: &Kubectl) -> Result<()> {
     kubectl.ok("rollout undo deployment/web")?;
     kubectl.ok("rollout status deployment/web --timeout=90s")?;
     kubectl.ok("scale deployment web --replicas=1")?;
-    let deadline = Instant::now() + WAIT_TIMEOUT;
-    while kubectl.ok("get pods -l app=web -o name")?.lines().count() != 1 {
-        ensure!(Instant::now() < deadline, "the extra pods were not deleted");
-        std::thread::sleep(Duration::from_millis(200));
-    }
+    let has_one_pod = || Ok(kubectl.ok("get pods -l app=web -o name")?.lines().count() == 1);
+    wait_until(WAIT_TIMEOUT, "the extra pods are deleted", has_one_pod)?;
     ensure!(kubectl.ok(images)?.contains("demo:1"));
     Ok(())
 }

@@ -406,14 +406,10 @@ pub(super) fn run(fleet: &TestFleet, command: &str) -> Result<String> {
 
 /// Waits until the cluster has no running operation, and returns the numbers of its cells.
 pub(super) async fn settled_cells(client: &ManagerClient, cluster: &Cluster) -> Result<Vec<u8>> {
-    let deadline = Instant::now() + TIMEOUT;
-    let ids = loop {
-        let current = client.cluster(&cluster.organization, cluster.id).await?;
-        if current.operation.is_none() {
-            break current.cells;
-        }
-        ensure!(Instant::now() < deadline, "{:?}", client.operations(&current.organization, None).await?);
-        tokio::time::sleep(Duration::from_millis(100)).await;
+    let read = async || Ok(client.cluster(&cluster.organization, cluster.id).await?);
+    let ids = match WAIT.until("no operation runs", read, |current| current.operation.is_none()).await {
+        Ok(current) => current.cells,
+        Err(error) => anyhow::bail!("{error:#}: {:?}", client.operations(&cluster.organization, None).await?),
     };
     let cells = client.cells().await?;
     Ok(ids.iter().filter_map(|id| Some((1..).zip(&cells).find(|(_, cell)| cell.id == *id)?.0)).collect())

@@ -13,6 +13,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
+use base_poll::Wait;
 use client_rest::ManagerClient;
 use dev_testkit::{ApiClient, FleetOptions, Kubeconfig, Kubectl, TestFleet, check_time, is_root};
 use fleet_model::{Cluster, CreateCluster};
@@ -184,15 +185,10 @@ fn reaches_the_node(fleet: &TestFleet, cell: u8) -> Result<()> {
         text.replace(server.trim(), &format!("server: https://{}", api_address(fleet, cell)?));
     std::fs::write(&path, direct_config)?;
     let kubectl = Kubectl::new(&path);
-    let deadline = Instant::now() + Duration::from_secs(30);
-    loop {
-        let output = kubectl.run("exec web -- echo through")?;
-        if output.success && output.stdout.contains("through") {
-            return Ok(());
-        }
-        ensure!(Instant::now() < deadline, "{}{}", output.stdout, output.stderr);
-        std::thread::sleep(Duration::from_millis(300));
-    }
+    let exec = || kubectl.run("exec web -- echo through");
+    let wait = Wait::up_to(Duration::from_secs(30));
+    wait.blocking_until("exec works", exec, |output| output.success && output.stdout.contains("through"))?;
+    Ok(())
 }
 
 // ---- load generation ----
@@ -335,15 +331,12 @@ async fn create(fleet: &TestFleet, replicas: u8) -> Result<(ManagerClient, Clust
     }
     let request = CreateCluster { replicas: Some(replicas), ..CreateCluster::named("blue".parse()?) };
     let created = client.create_cluster(&org, &request).await?;
-    let deadline = Instant::now() + Duration::from_secs(30);
-    loop {
-        let cluster = client.cluster(&org, &created.name).await?;
-        if cluster.state == fleet_model::ClusterState::Ready {
-            return Ok((client, cluster));
-        }
-        ensure!(Instant::now() < deadline, "still {}", cluster.state.as_str());
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    let read = async || Ok(client.cluster(&org, &created.name).await?);
+    let cluster = Wait::up_to(Duration::from_secs(30))
+        .every_ms(50)
+        .until("the cluster is ready", read, |cluster| cluster.state == fleet_model::ClusterState::Ready)
+        .await?;
+    Ok((client, cluster))
 }
 
 async fn kubeconfig(client: &ManagerClient, cluster: &Cluster) -> Result<Kubeconfig> {

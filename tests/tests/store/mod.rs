@@ -8,7 +8,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, LazyLock, Mutex};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, bail, ensure};
 use base_poll::Wait;
@@ -289,15 +289,9 @@ fn check_waiting_for_key(fleet: &TestFleet, expected: &[&str]) -> Result<()> {
 
 fn check_all_writes_present(fleet: &TestFleet, written: usize) -> Result<()> {
     let api = ApiClient::new(&fleet.kubeconfig()?)?;
-    let started = Instant::now();
-    let list = loop {
-        match RUNTIME.block_on(api.get(&format!("{MAPS}?labelSelector=load"))) {
-            Err(_) if started.elapsed() < Duration::from_secs(60) => {
-                std::thread::sleep(Duration::from_millis(100))
-            }
-            list => break fleet.with_diagnostics(list)?,
-        }
-    };
+    let read = || RUNTIME.block_on(api.get(&format!("{MAPS}?labelSelector=load")));
+    let wait = Wait::up_to(Duration::from_secs(60)).every_ms(100);
+    let list = fleet.with_diagnostics(wait.blocking_until_ok("the cluster serves", read))?;
     let count = list["items"].as_array().map(Vec::len);
     ensure!(count == Some(written), "{count:?} of {written} objects");
     Ok(())

@@ -2,10 +2,11 @@
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use base_ids::ClusterId;
+use base_poll::Wait;
 use dev_testkit::{Kubeconfig, TestFleet};
 use fleet_model::AddressRange;
 
@@ -51,15 +52,11 @@ pub async fn followers(fleet: &TestFleet, config: &Kubeconfig) -> Result<Vec<Kub
 /// Returns the API addresses of a cluster's cells from the gateway's routes. The first one is the leader's.
 pub async fn cell_addresses(fleet: &TestFleet, config: &Kubeconfig) -> Result<Vec<SocketAddr>> {
     let path = fleet.data().join("gateway/routes.json");
-    let started = Instant::now();
-    loop {
-        let saved = std::fs::read(&path).unwrap_or_default();
-        let mut routes: HashMap<String, Vec<SocketAddr>> = serde_json::from_slice(&saved).unwrap_or_default();
-        if let Some(addresses) = routes.remove(&config.server_name).filter(|addresses| !addresses.is_empty())
-        {
-            return Ok(addresses);
-        }
-        ensure!(started.elapsed() < ROUTE_TIMEOUT, "{} has no route to the cluster", path.display());
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    let read = async || {
+        let mut routes: HashMap<String, Vec<SocketAddr>> = serde_json::from_slice(&std::fs::read(&path)?)?;
+        let addresses = routes.remove(&config.server_name).unwrap_or_default();
+        ensure!(!addresses.is_empty(), "no route in {}", path.display());
+        Ok(addresses)
+    };
+    Wait::up_to(ROUTE_TIMEOUT).every_ms(100).until_ok("the cluster has a route", read).await
 }

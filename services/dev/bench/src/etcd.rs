@@ -2,9 +2,10 @@
 
 use std::path::Path;
 use std::process::{Child, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
+use base_poll::Wait;
 use nix::sys::signal::Signal;
 use tempfile::TempDir;
 use tonic::codegen::http::uri::PathAndQuery;
@@ -45,13 +46,11 @@ impl EtcdProcess {
         ]);
         let channel = Endpoint::from_shared(client_url)?.connect_lazy();
         let etcd = EtcdProcess { child: dev_testkit::spawn_child(command)?, channel, _directory: directory };
-        let started = Instant::now();
-        while let Err(error) = etcd.put("ready".to_owned(), Vec::new()).await {
-            if started.elapsed() > START_TIMEOUT {
-                return Err(error).with_context(|| format!("{} does not respond", program.display()));
-            }
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+        let put = async || etcd.put("ready".to_owned(), Vec::new()).await;
+        Wait::up_to(START_TIMEOUT)
+            .every_ms(50)
+            .until_ok(&format!("{} responds", program.display()), put)
+            .await?;
         Ok(etcd)
     }
 

@@ -12,6 +12,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
+use base_poll::Wait;
 use clap::ValueEnum;
 use dev_testkit::{ApiClient, FleetOptions, TestFleet};
 use futures::channel::mpsc::{UnboundedSender, unbounded};
@@ -276,19 +277,14 @@ async fn report_running(api: &ApiClient, name: String) -> Result<()> {
 /// Creates the nodes and waits until the initial taint has been removed from all of them.
 pub async fn add_nodes(api: &ApiClient, count: usize) -> Result<()> {
     create_all(api, NODES, (0..count).map(|number| node(&format!("n{number}"), number % 3, "110"))).await?;
-    let started = Instant::now();
-    while api
-        .request(Method::GET, NODES)
-        .send()
-        .await?
-        .error_for_status()?
-        .text()
-        .await?
-        .contains("NoSchedule")
-    {
-        ensure!(started.elapsed() < TIMEOUT, "nodes are still tainted");
-        tokio::time::sleep(Duration::from_millis(250)).await;
-    }
+    let is_tainted = async || {
+        let nodes = api.request(Method::GET, NODES).send().await?.error_for_status()?;
+        Ok(nodes.text().await?.contains("NoSchedule"))
+    };
+    Wait::up_to(TIMEOUT)
+        .every_ms(250)
+        .until("no node is tainted", is_tainted, |is_tainted| !is_tainted)
+        .await?;
     Ok(())
 }
 

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use base_ids::{CellId, ClusterId};
+use base_poll::Wait;
 use dev_testkit::{ApiClient, FleetOptions, TestFleet};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -249,11 +250,5 @@ impl PutLoad {
 }
 
 async fn retry_until_ok<T>(attempt: impl AsyncFn() -> Result<T>) -> Result<T> {
-    let started = Instant::now();
-    loop {
-        match attempt().await {
-            Err(_) if started.elapsed() < TIMEOUT => tokio::time::sleep(Duration::from_millis(10)).await,
-            outcome => return outcome,
-        }
-    }
+    Wait::up_to(TIMEOUT).every_ms(10).until_ok("the request succeeds", attempt).await
 }

@@ -206,13 +206,11 @@ mod tests {
             assert!(response.contains(&format!("\"localEndpoints\":{endpoints}")), "{response}");
         }
         assert!(servers.sync(BTreeMap::new()).await);
-        for _ in 0..100 {
-            if get_health(port).await.is_none_or(|response| response.is_empty()) {
-                return;
-            }
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-        panic!("the port is still open");
+        let is_closed = async || get_health(port).await.is_none_or(|response| response.is_empty());
+        base_poll::Wait::up_to(Duration::from_secs(1))
+            .every_ms(10)
+            .assert("the port closes", is_closed)
+            .await;
     }
 
     #[test]

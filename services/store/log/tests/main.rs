@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::mpsc;
 use std::time::Duration;
 
+use base_poll::Wait;
 use bytes::Bytes;
 use proptest::prelude::*;
 use store_log::memory::{CrashMode, DiskFaults, MemoryFiles};
@@ -358,13 +359,8 @@ fn full_disk_is_detected_early_and_recovers_automatically() {
     commit(&log, group(1), vec![entry(1, index, b"a delete")]).expect("durable");
 
     files.set_faults(DiskFaults::default());
-    for _ in 0..1500 {
-        if log.is_accepting() {
-            break;
-        }
-        std::thread::sleep(Duration::from_millis(20));
-    }
-    assert!(log.is_accepting(), "space is available again");
+    let wait = Wait::up_to(Duration::from_secs(30)).every_ms(20);
+    wait.blocking_until("space is available again", || Ok(log.is_accepting()), |accepts| *accepts).unwrap();
 
     for _ in 0..50 {
         index += 1;
@@ -390,17 +386,10 @@ fn full_disk_frees_obsolete_segments() {
     }
     let purge = LogChange::PurgeTo(LogPosition { term: 1, index: index - 1 });
     commit(&log, group(1), vec![purge]).expect("durable");
-    for _ in 0..1500 {
-        if log.is_accepting() {
-            break;
-        }
-        std::thread::sleep(Duration::from_millis(20));
-    }
-    assert!(
-        log.is_accepting(),
-        "a segment was freed, though the disk is as full as before: {:?}",
-        log.stats()
-    );
+    let wait = Wait::up_to(Duration::from_secs(30)).every_ms(20);
+    let read = || Ok((log.is_accepting(), log.stats()));
+    wait.blocking_until("the freed segment makes room on the full disk", read, |(accepts, _)| *accepts)
+        .unwrap();
     assert_eq!(format_group(&log, group(9)), "|1.0=quiet|");
 }
 

@@ -1,6 +1,7 @@
 //! Tests common client workflows over HTTP: writes, reads in every format, watches and discovery.
 
 use crate::support::{TestCluster, cluster};
+use base_poll::Wait;
 use http_body_util::BodyExt;
 use serde_json::{Value, json};
 
@@ -304,16 +305,11 @@ async fn flow_schemas_classify_requests_and_defaults_are_restored() {
     // A deleted default is recreated, and each schema's status reports whether its priority level exists.
     let deleted = cluster.admin_send("DELETE", &format!("{schemas}/probes"), Value::Null).await;
     assert_eq!(deleted.code, 200, "{}", deleted.text());
-    let deadline = std::time::Instant::now() + std::time::Duration::from_secs(20);
+    let wait = Wait::up_to(std::time::Duration::from_secs(10)).every_ms(50);
     for (path, expected) in [("jane", "\"status\":\"False\""), ("probes", "\"matchingPrecedence\":2")] {
-        loop {
-            let body = cluster.admin_send("GET", &format!("{schemas}/{path}"), Value::Null).await.text();
-            if body.contains(expected) {
-                break;
-            }
-            assert!(std::time::Instant::now() < deadline, "{path}: {body}");
-            tokio::time::sleep(std::time::Duration::from_millis(50)).await;
-        }
+        let read =
+            async || Ok(cluster.admin_send("GET", &format!("{schemas}/{path}"), Value::Null).await.text());
+        wait.until(path, read, |body| body.contains(expected)).await.unwrap();
     }
 }
 

@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Context, Result, anyhow, ensure};
+use base_poll::Wait;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use dev_testkit::{Kubectl, TestFleet, WebhookServer};
@@ -21,11 +22,8 @@ pub(super) fn interrupts_nothing(fleet: &TestFleet, admin: &Kubectl) -> Result<(
     let client = kubectl_with_token(fleet, admin)?;
     for node in NODES {
         // The pod may not be listening yet, and the API server learns of new objects with a delay.
-        let deadline = std::time::Instant::now() + WAIT_TIMEOUT;
-        while let Err(error) = use_node(&client, node, "during") {
-            ensure!(std::time::Instant::now() < deadline, "before the rotation: {error:#}");
-            std::thread::sleep(std::time::Duration::from_millis(200));
-        }
+        Wait::up_to(WAIT_TIMEOUT)
+            .blocking_until_ok("before the rotation", || use_node(&client, node, "during"))?;
     }
     let before = readiness(&client)?;
     ensure!(before.matches("True").count() == NODES.len(), "{before}");

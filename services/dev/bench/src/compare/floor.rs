@@ -12,10 +12,11 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::process::Child;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use base_net::pki::{Ca, CertificateProfile, YEAR};
+use base_poll::Wait;
 use bytes::Bytes;
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Full, StreamBody};
@@ -55,11 +56,8 @@ impl FloorServer {
         let server =
             ServerUnderTest::external(&format!("https://{address}"), "none", &[child.id().cast_signed()]);
         let floor = FloorServer { child, server };
-        let started = Instant::now();
-        while TcpStream::connect(address).await.is_err() {
-            ensure!(started.elapsed() < START_TIMEOUT, "the floor server did not start");
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
+        let connect = async || Ok(TcpStream::connect(address).await?);
+        Wait::up_to(START_TIMEOUT).every_ms(20).until_ok("the floor server listens", connect).await?;
         Ok(floor)
     }
 

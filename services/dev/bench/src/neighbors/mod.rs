@@ -18,13 +18,14 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use base_ids::Slug;
+use base_poll::Wait;
 use dev_testkit::{FleetOptions, Kubeconfig, TestFleet, WebhookServer, command_line_of};
 use fleet_model::plan::SIGN_UP_PLAN;
 use fleet_model::{CreateCluster, CreateToken, Role};
 use futures::future::try_join_all;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::runtime::Runtime;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 
 use self::attack::{Outcomes, send_all};
 use self::client::{Call, Endpoint};
@@ -459,13 +460,8 @@ async fn prepare(plan: &Plan, attacker: &Tenant) -> Result<()> {
 
 async fn wait_until_served(endpoint: &Endpoint, call: &Call) -> Result<()> {
     let client = endpoint.client()?;
-    let deadline = Instant::now() + FLEET_TIMEOUT;
-    loop {
-        match send_once(&client, call).await {
-            Err(_) if Instant::now() < deadline => sleep(Duration::from_millis(100)).await,
-            result => return result,
-        }
-    }
+    let send = async || send_once(&client, call).await;
+    Wait::up_to(FLEET_TIMEOUT).every_ms(100).until_ok("the request is served", send).await
 }
 
 /// Starts a webhook that counts its calls, and responds only after the longest timeout that a caller can have.

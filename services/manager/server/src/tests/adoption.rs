@@ -7,7 +7,6 @@ use std::time::Duration;
 use base_ids::{CellId, ClusterId, FleetMemberId, OrgId};
 use base_net::pki::Ca;
 use base_net::tasks::TaskGroup;
-use base_poll::Wait;
 use dev_fake_cell::{FakeCell, FakeResponse};
 use dev_testkit::TestPostgres;
 use fleet_model::ClusterState;
@@ -26,9 +25,8 @@ use tokio::net::TcpListener;
 use tonic::Code;
 
 use super::Harness;
+use super::cloud::WAIT;
 use super::recovery::{Site, bucket, restore};
-
-const WAIT: Wait = Wait::up_to(Duration::from_secs(60)).every_ms(20);
 
 /// Leaves a cluster without a listed replica on the fake cell.
 const MOVE_AWAY: &str = "UPDATE cluster_replicas SET cell_id = (SELECT id FROM cells WHERE name = 'nowhere') WHERE cluster_id = $1";

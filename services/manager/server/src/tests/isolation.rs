@@ -1,11 +1,8 @@
 //! Tests dedicated isolation and quarantine with fake cells.
 
-use std::time::Duration;
-
 use base_ids::{CellId, ClusterId, FleetMemberId};
 use base_net::pki::Ca;
 use base_net::tasks::TaskGroup;
-use base_poll::Wait;
 use dev_fake_cell::{FakeCell, FakeResponse};
 use dev_testkit::TestPostgres;
 use fleet_model::fleet::FleetRole;
@@ -22,9 +19,8 @@ use serde_json::{Value, json};
 use tokio::net::TcpListener;
 use tonic::Code;
 
+use super::cloud::WAIT;
 use super::{Harness, TestCredentials, TestResponse};
-
-pub(super) const WAIT: Wait = Wait::up_to(Duration::from_secs(60)).every_ms(20);
 
 const RED: &str = "/api/v1/organizations/red";
 

@@ -19,7 +19,8 @@ use serde_json::{Value, json};
 use tonic::Code;
 
 use super::Harness;
-use super::isolation::{FakeFleet, WAIT};
+use super::cloud::WAIT;
+use super::isolation::FakeFleet;
 use super::recovery::{Site, bucket};
 
 scenarios!(

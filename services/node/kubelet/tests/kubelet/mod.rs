@@ -177,23 +177,12 @@ async fn pod_lifecycle(dir: std::path::PathBuf) {
     deleted["metadata"]["deletionGracePeriodSeconds"] = json!(5);
     let deleted_at = Instant::now();
     cluster.put(POD, deleted).await;
-    for _ in 0..1200 {
-        if cluster.get(POD).await.is_none() {
-            break;
-        }
-        tokio::time::sleep(Duration::from_millis(25)).await;
-    }
-    assert!(cluster.get(POD).await.is_none(), "the deletion was confirmed");
+    let wait = Wait::up_to(Duration::from_secs(30)).every_ms(25);
+    wait.assert("the deletion is confirmed", async || cluster.get(POD).await.is_none()).await;
     println!("delete to gone: {} ms", deleted_at.elapsed().as_millis());
     let uid = pod()["metadata"]["uid"].as_str().unwrap().to_owned();
     let pod_dir = dir.join("kubelet/pods").join(&uid);
-    for _ in 0..1200 {
-        if !pod_dir.exists() {
-            break;
-        }
-        tokio::time::sleep(Duration::from_millis(25)).await;
-    }
-    assert!(!pod_dir.exists());
+    wait.assert("the pod's directory is removed", async || !pod_dir.exists()).await;
     let mounts = std::fs::read_to_string("/proc/self/mountinfo").unwrap();
     assert!(!mounts.contains(&uid), "no mount is left: {mounts}");
     let events = cluster.events().await;

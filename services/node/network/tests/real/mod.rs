@@ -5,6 +5,7 @@ mod isolation;
 use std::process::Stdio;
 use std::time::Duration;
 
+use base_poll::Wait;
 use node_network::host::{DEFAULT_RANGE, HostNetwork};
 use node_network::{RunId, launch, run, search_path};
 use tokio::process::Command;
@@ -45,15 +46,9 @@ async fn node_namespaces_reach_each_other_and_are_cleaned_up() {
         .map(drop)
         .or_else(|error| if matches!(&error, node_network::CommandError::Failed { message: output, .. } if output.contains("No such file")) { Ok(()) } else { Err(error) })
         .unwrap();
-    let deadline = tokio::time::Instant::now() + Duration::from_secs(10);
-    let output = loop {
-        let output = std::fs::read_to_string(&output_path).unwrap_or_default();
-        if output.contains("node run") {
-            break output;
-        }
-        assert!(tokio::time::Instant::now() < deadline, "the node did not start: {output}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    };
+    let read = async || Ok(std::fs::read_to_string(&output_path).unwrap_or_default());
+    let wait = Wait::up_to(Duration::from_secs(10)).every_ms(20);
+    let output = wait.until("the node starts", read, |output| output.contains("node run")).await.unwrap();
     assert!(output.contains(&to), "{output}");
     assert!(output.contains("node run --config"), "{output}");
     assert!(!std::path::Path::new("/mnt/hidden").exists(), "the node's mounts reached the machine");

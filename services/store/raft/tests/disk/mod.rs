@@ -5,15 +5,18 @@ mod limited_disk;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use base_ids::{CellId, ClusterId};
+use base_poll::Wait;
 use store_log::FileSystem;
 use store_log::memory::CrashMode;
 use store_mvcc::{KeyPrecondition, StoreKey, StoredValue, WriteCommand, WriteOp};
 use store_raft::{HostConfig, HostError, RaftGroup, RaftHost, WriteError};
 
 use crate::disk::limited_disk::{LimitedDisk, bytes_in};
+
+const WAIT: Wait = Wait::up_to(Duration::from_secs(60)).every_ms(20);
 
 const TENANT: u128 = 7;
 /// Just below the size at which commands are compressed.
@@ -110,11 +113,8 @@ async fn checkpoints_are_triggered_automatically_and_trim_the_log() {
     for round in 0..2 {
         // More than the 4 MiB after which one is due.
         write(&group, (0..600).map(|number| put(number % 16))).await.expect("written");
-        let started = Instant::now();
-        while host.log_stats().live_bytes > 2 << 20 {
-            assert!(started.elapsed() < Duration::from_secs(60), "round {round}: {:?}", host.log_stats());
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
+        let goal = format!("the log shrinks in round {round}");
+        WAIT.until(&goal, async || Ok(host.log_stats()), |stats| stats.live_bytes <= 2 << 20).await.unwrap();
     }
     assert_eq!(content_checksum(&after_power_loss(&disk).await.expect("whole")), content_checksum(&group));
 }
@@ -185,11 +185,7 @@ async fn writes_are_rejected_until_a_checkpoint_has_space() {
     write(&group, [delete(0)]).await.expect("deletes still succeed");
     assert!(matches!(write(&group, [put(0)]).await, Err(WriteError::NoSpace)));
     disk.meter.lock().capacity_bytes = None;
-    let started = Instant::now();
-    while let Err(error) = write(&group, [put(0)]).await {
-        assert!(started.elapsed() < Duration::from_secs(60), "{error}, although the disk has free space");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    WAIT.until_ok("a write uses the free space", async || Ok(write(&group, [put(0)]).await?)).await.unwrap();
 }
 
 /// Runs twice, because the first recovery must restore the reserve for the second. The live data is larger
@@ -218,15 +214,9 @@ async fn deletes_reclaim_space_on_a_completely_full_disk() {
 
         let to_delete = (first..next).chain((0..1000).filter(|number| number % 3 == round));
         write(&group, to_delete.map(delete)).await.expect("deletes still succeed");
-        let started = Instant::now();
-        while let Err(error) = write(&group, [put(2)]).await {
-            assert!(
-                started.elapsed() < Duration::from_secs(60),
-                "round {round}: {error}, {:?}",
-                host.log_stats()
-            );
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+        WAIT.until_ok("writes resume", async || Ok(write(&group, [put(2)]).await?))
+            .await
+            .unwrap_or_else(|error| panic!("round {round}: {error}, {:?}", host.log_stats()));
     }
 
     let recovered = after_power_loss(&disk).await.expect("whole");
@@ -363,13 +353,9 @@ async fn data_keys_are_rotated_under_load() {
         cells.boot(index).await;
     }
 
-    let started = Instant::now();
-    for index in 0..3 {
-        while cells.group(index).await.space().usage().keys != written {
-            assert!(started.elapsed() < Duration::from_secs(60), "replica {index} lacks writes");
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    }
+    let keys = async |index| cells.group(index).await.space().usage().keys;
+    let read = async || Ok([keys(0).await, keys(1).await, keys(2).await]);
+    WAIT.until("every replica has all writes", read, |actual| *actual == [written; 3]).await.unwrap();
 
     cells.close().await;
 }

@@ -475,11 +475,8 @@ async fn single_replica_group_suspends_raft_on_a_host_with_peers() {
     single.write(create("before")).await.expect("a write");
     single.remove_learners(0, &[]).await.expect("no change, but it opens Raft");
     assert_eq!(host.open_raft_count(), 2);
-    let deadline = Instant::now() + Duration::from_secs(30);
-    while host.open_raft_count() > 1 {
-        assert!(Instant::now() < deadline, "the tick loop keeps its Raft open");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    let wait = Wait::up_to(Duration::from_secs(30)).every_ms(50);
+    wait.assert("the tick loop closes its Raft", async || host.open_raft_count() <= 1).await;
     let fence = Some(single.leader_term().expect("it is still the leader"));
     single.write(WriteCommand { fence, ..create("after") }).await.expect("in the same term");
     cells.close().await;

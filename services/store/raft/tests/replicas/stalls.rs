@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use base_poll::Wait;
 use futures::FutureExt;
 use store_log::FileSystem;
 use store_log::memory::DiskFaults;
@@ -63,11 +64,8 @@ async fn a_brief_message_does_not_wait_for_the_installation_of_a_snapshot() {
     let count_before = file_count();
     files.set_faults(DiskFaults { frozen: true, ..DiskFaults::default() });
     cells.net.heal();
-    let deadline = Instant::now() + Duration::from_secs(20);
-    while file_count() == count_before {
-        assert!(Instant::now() < deadline, "no snapshot arrived");
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+    let wait = Wait::up_to(Duration::from_secs(20)).every_ms(5);
+    wait.assert("a snapshot arrives", async || file_count() != count_before).await;
 
     let host = cells.host(2);
     let tenant = cells.tenant;
@@ -153,13 +151,8 @@ async fn progress_shows_a_lost_leader_and_a_write_that_does_not_commit() {
     assert_eq!(state_of(follower).await, (None, 0));
 
     cells.net.heal();
-    let healed_at = Instant::now();
-    while !matches!((state_of(leader).await, state_of(follower).await), ((Some(_), 0), (Some(_), 0))) {
-        assert!(
-            healed_at.elapsed() < Duration::from_secs(2),
-            "the replicas do not report that they serve again"
-        );
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    let both_serve =
+        async || matches!((state_of(leader).await, state_of(follower).await), ((Some(_), 0), (Some(_), 0)));
+    Wait::up_to(Duration::from_secs(2)).every_ms(50).assert("the replicas serve again", both_serve).await;
     cells.close().await;
 }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base_ids::{CellId, ClusterId};
+use base_poll::Wait;
 use futures::FutureExt;
 use store_mvcc::{
     ApplyError, EventKind, KeyPrecondition, KeySpace, KeySpaceLimits, ReadError, Revision, StorageQuota,
@@ -515,12 +516,8 @@ async fn suspending_and_opening_raft_is_invisible_to_clients() {
         };
         tokio::join!(biased; futures::future::join_all(writers), maintenance);
 
-        let suspended = tokio::time::timeout(Duration::from_secs(10), async {
-            while host.open_raft_count() > 0 {
-                tokio::time::sleep(Duration::from_millis(20)).await;
-            }
-        });
-        suspended.await.expect("Raft is suspended");
+        let wait = Wait::up_to(Duration::from_secs(10)).every_ms(20);
+        wait.assert("Raft is suspended", async || host.open_raft_count() == 0).await;
     }
 
     write("last".to_owned()).await;
