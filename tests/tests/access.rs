@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use base_poll::Wait;
-use dev_testkit::{FleetOptions, Kubectl, TestFleet, TestPostgres, check_time};
+use dev_testkit::{FleetOptions, Kubectl, TestFleet, TestPostgres, check_time, stdout_of};
 use fleet_model::access::ClusterAccessToken;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -119,8 +119,7 @@ fn logout_removes_stored_tokens(fleet: &TestFleet) -> Result<()> {
     let token_file = fleet.data().join("admin.token");
     roadstead(fleet, &format!("login https://{} --token-file {}", fleet.manager, token_file.display()))?;
     let run_signed_in = |verb: &str, args: &[&str]| {
-        let output = fleet.bare_command(verb).args(args).env("ROADSTEAD_CONFIG", config(fleet)).output()?;
-        ensure!(output.status.success(), "{verb}: {}", String::from_utf8_lossy(&output.stderr));
+        stdout_of(fleet.bare_command(verb).args(args).env("ROADSTEAD_CONFIG", config(fleet)))?;
         stored_token_count(fleet)
     };
     ensure!(run_signed_in("cluster", &["token", "demo", "--org", "demo"])? == 1);
@@ -131,9 +130,7 @@ fn logout_removes_stored_tokens(fleet: &TestFleet) -> Result<()> {
 /// Runs a command with the test's own configuration directory. A kubeconfig passes that on to the plug-in.
 fn roadstead(fleet: &TestFleet, line: &str) -> Result<String> {
     let (verb, args) = line.split_once(' ').context("no arguments")?;
-    let output = fleet.command(verb).args(args.split(' ')).env("ROADSTEAD_CONFIG", config(fleet)).output()?;
-    ensure!(output.status.success(), "{line}: {}", String::from_utf8_lossy(&output.stderr));
-    Ok(String::from_utf8(output.stdout)?)
+    stdout_of(fleet.command(verb).args(args.split(' ')).env("ROADSTEAD_CONFIG", config(fleet)))
 }
 
 fn config(fleet: &TestFleet) -> PathBuf {

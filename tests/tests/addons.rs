@@ -25,7 +25,7 @@ fn an_addon_is_installed_upgraded_and_removed() -> Result<()> {
     let server = WebhookServer::start("127.0.0.1:0".parse()?, &["127.0.0.1"], |path, _| manifest(path))?;
     let extra_args = vec!["--egress-allow".to_owned(), server.address.to_string()];
     let fleet = TestFleet::start(FleetOptions { extra_args, ..FleetOptions::default() })?;
-    let run = |line: &str| fleet.roadstead(&line.split(' ').collect::<Vec<_>>());
+    let run = |line: &str| fleet.cli(line);
     let file = fleet.data().join("addon.json");
     let mut manifests = Vec::new();
     for version in ["1", "2"] {

@@ -24,7 +24,7 @@ const WAIT: Wait = Wait::up_to(Duration::from_secs(120));
 #[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 async fn the_audit_log_shows_who_deleted_an_object() -> Result<()> {
     let fleet = TestFleet::start(FleetOptions { demo: true, ..FleetOptions::default() })?;
-    let cli = |command: &str| fleet.roadstead(&command.split(' ').collect::<Vec<_>>());
+    let cli = |command: &str| fleet.cli(command);
     let api = ApiClient::new(&fleet.kubeconfig()?)?;
     api.create(MAPS, &json!({"metadata": {"name": "web"}})).await?;
     api.call(Method::DELETE, &format!("{MAPS}/web"), None).await?;
@@ -86,8 +86,7 @@ async fn use_derived_credentials(
     let name = format!("token:{}", text(&token["id"])?);
     let entry = json!({"name": "ann", "principal": name, "policy": "admin"});
     post(manager, &format!("{SHOP}/access-entries"), entry).await?;
-    let ca_pem = std::fs::read_to_string(fleet.data().join("fleet-ca.pem"))?;
-    let ann = ManagerClient::new(manager.server(), &ca_pem, text(&token["secret"])?)?;
+    let ann = fleet.client_with(text(&token["secret"])?)?;
 
     // She derives one certificate, a second with the first, and a join token with which a node joins.
     let own = ApiClient::new(&kubeconfig(&ann).await?)?;

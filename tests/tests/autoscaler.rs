@@ -54,7 +54,7 @@ pub(crate) fn refuses_a_pod_that_does_not_fit_next_to_an_admitted_daemon(fleet: 
 
     kubectl.ok("delete pod large")?;
     kubectl.ok("-n agents delete daemonset agent")?;
-    run(fleet, "nodepool delete mixed --cluster demo --org demo --yes").map(drop)
+    fleet.cli("nodepool delete mixed --cluster demo --org demo --yes").map(drop)
 }
 
 #[test]
@@ -65,10 +65,6 @@ fn one_machine_fits_an_admitted_daemon_despite_a_startup_taint_long() -> Result<
     fleet.with_diagnostics(grow_from_zero(&fleet))
 }
 
-fn run(fleet: &TestFleet, line: &str) -> Result<String> {
-    fleet.roadstead(&line.split(' ').collect::<Vec<_>>())
-}
-
 /// `additional_types` is a JSON list of the types that the pool may use besides `small`.
 fn create_pool_and_pod(fleet: &TestFleet, additional_types: &str) -> Result<()> {
     let kubectl = fleet.kubectl();
@@ -77,7 +73,7 @@ fn create_pool_and_pod(fleet: &TestFleet, additional_types: &str) -> Result<()> 
         "nodepool create mixed --cluster demo --org demo --machine-type small --max 4 \
          --set additional_machine_types={additional_types} --taint node.cilium.io/agent-not-ready=true:NoExecute"
     );
-    run(fleet, &create)?;
+    fleet.cli(&create)?;
     kubectl.wait_for_output("-n agents get serviceaccount", "default", TIMEOUT)?;
     kubectl.ok_with(&["apply", "-f", "-"], LARGE_POD).map(drop)
 }
@@ -92,7 +88,7 @@ fn grow_from_zero(fleet: &TestFleet) -> Result<()> {
     kubectl.wait_for_output("get pod large", "Running", TIMEOUT)?;
 
     let pool: serde_json::Value =
-        serde_json::from_str(&run(fleet, "nodepool get mixed --cluster demo --org demo -o json")?)?;
+        serde_json::from_str(&fleet.cli("nodepool get mixed --cluster demo --org demo -o json")?)?;
     let machines = pool["machines"].as_array().into_iter().flatten();
     let types: Vec<&str> = machines.filter_map(|machine| machine["machine_type"].as_str()).collect();
     ensure!(types == ["medium"], "{pool}");

@@ -516,7 +516,7 @@ impl TestCluster {
 
 /// Runs `roadstead ARGS`.
 fn cli(fleet: &TestFleet, args: &str) -> Result<String> {
-    fleet.roadstead(&args.split(' ').collect::<Vec<_>>()).context(args.to_owned())
+    fleet.cli(args).context(args.to_owned())
 }
 
 fn json(fleet: &TestFleet, args: &str) -> Result<Value> {

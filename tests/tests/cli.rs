@@ -563,7 +563,7 @@ fn default_cluster(fleet: &TestFleet) -> Result<()> {
     ann.run("cluster get --org other")?.fails(2, "belongs to acme")?;
 
     // A script must agree to a time to live, and must name the cluster.
-    let admin = |line: &str| fleet.roadstead(&line.split(' ').collect::<Vec<_>>());
+    let admin = |line: &str| fleet.cli(line);
     let refusal =
         |line: &str| Ok::<_, anyhow::Error>(admin(line).err().context(line.to_owned())?.to_string());
     admin("context update --cluster store --org acme")?;

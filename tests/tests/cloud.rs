@@ -446,13 +446,12 @@ fn http_get(address: &str) -> Result<String> {
 fn local_machines_are_refused_unless_the_operator_allows_them() -> Result<()> {
     let extra_args = vec!["--local-machines-for".to_owned(), "trusted".to_owned()];
     let mut fleet = TestFleet::start(FleetOptions { demo: false, extra_args, ..FleetOptions::default() })?;
-    let run = |fleet: &TestFleet, line: &str| fleet.roadstead(&line.split(' ').collect::<Vec<_>>());
     for organization in ["trusted", "demo"] {
-        run(&fleet, &format!("fleet org create {organization}"))?;
-        run(&fleet, &format!("cluster create blue --org {organization}"))?;
+        fleet.cli(&format!("fleet org create {organization}"))?;
+        fleet.cli(&format!("cluster create blue --org {organization}"))?;
     }
-    run(&fleet, "nodepool create workers --cluster blue --org trusted --size 0 --wait")?;
-    let refusal = run(&fleet, "nodepool create workers --cluster blue --org demo --size 1").err();
+    fleet.cli("nodepool create workers --cluster blue --org trusted --size 0 --wait")?;
+    let refusal = fleet.cli("nodepool create workers --cluster blue --org demo --size 1").err();
     let refusal = refusal.context("an organization without consent got a pool")?.to_string();
     ensure!(refusal.contains("has not enabled machines of provider local"), "{refusal}");
 
@@ -460,7 +459,7 @@ fn local_machines_are_refused_unless_the_operator_allows_them() -> Result<()> {
     fleet.stop()?;
     fleet.clear_extra_args();
     fleet.restart()?;
-    let refusal = run(&fleet, "nodepool resize workers --cluster blue --org trusted --size 1 --yes").err();
+    let refusal = fleet.cli("nodepool resize workers --cluster blue --org trusted --size 1 --yes").err();
     let refusal = refusal.context("the pool grew without consent")?.to_string();
     ensure!(refusal.contains("has not enabled its machines"), "{refusal}");
     Ok(())

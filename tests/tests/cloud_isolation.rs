@@ -48,7 +48,7 @@ fn a_pod_reaches_neither_another_cluster_nor_the_host() -> Result<()> {
 }
 
 fn check(fleet: &TestFleet, allowed_port: u16, closed_port: u16) -> Result<()> {
-    let run = |line: &str| fleet.roadstead(&line.split(' ').collect::<Vec<_>>());
+    let run = |line: &str| fleet.cli(line);
     run("cluster create blue --org demo")?;
     run("nodepool create workers --cluster blue --org demo --size 1")?;
     let kubeconfig = fleet.data().join("blue.kubeconfig");

@@ -22,7 +22,7 @@ fn run_under_load(fleet: &TestFleet, kubeconfig: &Kubeconfig, line: &str) -> Res
     std::thread::scope(|scope| -> Result<()> {
         let command = scope.spawn(|| {
             let started = Instant::now();
-            fleet.roadstead(&line.split(' ').collect::<Vec<_>>()).map(|_| started.elapsed())
+            fleet.cli(line).map(|_| started.elapsed())
         });
         let mut rounds = 0_u32;
         while !command.is_finished() {
@@ -41,7 +41,7 @@ fn run_under_load(fleet: &TestFleet, kubeconfig: &Kubeconfig, line: &str) -> Res
 #[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn a_cluster_is_rehearsed_upgraded_and_rolled_back() -> Result<()> {
     let fleet = TestFleet::start(FleetOptions::default())?;
-    let run = |line: &str| fleet.roadstead(&line.split(' ').collect::<Vec<_>>());
+    let run = |line: &str| fleet.cli(line);
     run("cluster create old --kubernetes-version 1.35")?;
     let path = fleet.data().join("old.kubeconfig");
     std::fs::write(&path, run("cluster kubeconfig old --certificate")?)?;

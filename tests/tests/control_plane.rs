@@ -348,14 +348,7 @@ fn tenants_are_isolated() -> Result<()> {
     let fleet = start_fleet()?;
     fleet.roadstead(&["fleet", "org", "create", "red"])?;
     fleet.roadstead(&["cluster", "create", "red", "--org", "red"])?;
-    let red = Kubeconfig::parse(&fleet.roadstead(&[
-        "cluster",
-        "kubeconfig",
-        "--certificate",
-        "red",
-        "--org",
-        "red",
-    ])?)?;
+    let red = Kubeconfig::parse(&fleet.cli("cluster kubeconfig --certificate red --org red")?)?;
     let blue = fleet.kubeconfig()?;
     let runtime = runtime()?;
 

@@ -8,13 +8,9 @@ use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use dev_testkit::{FleetOptions, Kubectl, TestFleet};
 use serde_json::{Value, json};
 
-fn run(fleet: &TestFleet, line: &str) -> Result<String> {
-    fleet.roadstead(&line.split(' ').collect::<Vec<_>>())
-}
-
 fn kubectl_with_certificate(fleet: &TestFleet, file: &str) -> Result<Kubectl> {
     let path = fleet.data().join(file);
-    std::fs::write(&path, run(fleet, "cluster kubeconfig demo --certificate")?)?;
+    std::fs::write(&path, fleet.cli("cluster kubeconfig demo --certificate")?)?;
     Ok(Kubectl::new(&path))
 }
 
@@ -47,7 +43,7 @@ fn fetch(fleet: &TestFleet, url: &str) -> Result<Value> {
 }
 
 fn status_shows_one_unready_node(fleet: &TestFleet) -> Result<()> {
-    let output = run(fleet, "cluster get demo -o wide")?;
+    let output = fleet.cli("cluster get demo -o wide")?;
     let words = output.split_whitespace().collect::<Vec<_>>().join(" ");
     for expected in [
         "Health: 1 problem",
@@ -76,17 +72,17 @@ fn old_credentials_work_until_a_rotation_is_finished() -> Result<()> {
         &json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "switched-off"}}).to_string(),
     )?;
     status_shows_one_unready_node(&fleet)?;
-    run(&fleet, "cluster rotation start --cluster demo --target ca --hold")?;
-    let status = run(&fleet, "cluster rotation status --cluster demo")?;
+    fleet.cli("cluster rotation start --cluster demo --target ca --hold")?;
+    let status = fleet.cli("cluster rotation status --cluster demo")?;
     ensure!(status.contains("overlap") && status.contains("switched-off"), "{status}");
     let new = kubectl_with_certificate(&fleet, "new.kubeconfig")?;
     old.ok("get --raw /api")?;
     wait_for_published_ca(&fleet, &new)?;
-    run(&fleet, "cluster rotation finish --cluster demo")?;
+    fleet.cli("cluster rotation finish --cluster demo")?;
     ensure!(!old.run("get --raw /api")?.success, "the old certificate is still accepted");
     wait_for_published_ca(&fleet, &new)?;
 
-    run(&fleet, "cluster settings update --cluster demo --set service_account_issuer=public")?;
+    fleet.cli("cluster settings update --cluster demo --set service_account_issuer=public")?;
     new.ok("create serviceaccount app")?;
     let token = new.ok("create token app")?.trim().to_owned();
     let claims: Value =
@@ -105,13 +101,13 @@ fn old_credentials_work_until_a_rotation_is_finished() -> Result<()> {
         Ok(())
     };
     expect(1, true)?;
-    run(&fleet, "cluster rotation start --cluster demo --target service-account-key")?;
+    fleet.cli("cluster rotation start --cluster demo --target service-account-key")?;
     ensure!(
-        run(&fleet, "cluster rotation finish --cluster demo").is_err(),
+        fleet.cli("cluster rotation finish --cluster demo").is_err(),
         "the overlap was cut short without --force"
     );
     expect(2, true)?;
-    run(&fleet, "cluster rotation finish --cluster demo --force")?;
+    fleet.cli("cluster rotation finish --cluster demo --force")?;
     expect(1, false)?;
 
     let invalid = std::fs::read(fleet.demo_kubeconfig())?;

@@ -85,7 +85,7 @@ async fn event_stream_reports_changes(fleet: &TestFleet) -> Result<()> {
         finished && deleted
     })
     .await?;
-    let unauthenticated = ManagerClient::new(client.server(), &ca(fleet)?, "rs_0_0")?;
+    let unauthenticated = fleet.client_with("rs_0_0")?;
     ensure!(unauthenticated.events(&demo).await.err().and_then(|error| error.status()) == Some(401));
     ensure!(client.events(&slug("nosuch")).await.err().and_then(|error| error.status()) == Some(404));
     Ok(())
@@ -121,10 +121,6 @@ async fn next_event(
     Ok(event.context("the stream ended")??)
 }
 
-fn ca(fleet: &TestFleet) -> Result<String> {
-    Ok(std::fs::read_to_string(fleet.data().join("fleet-ca.pem"))?)
-}
-
 /// A plain HTTP client for the manager.
 struct RawClient {
     http: reqwest::Client,
@@ -134,7 +130,9 @@ struct RawClient {
 impl RawClient {
     fn new(fleet: &TestFleet) -> Result<RawClient> {
         let http = reqwest::Client::builder()
-            .tls_certs_only([reqwest::Certificate::from_pem(ca(fleet)?.as_bytes())?])
+            .tls_certs_only([reqwest::Certificate::from_pem(&std::fs::read(
+                fleet.data().join("fleet-ca.pem"),
+            )?)?])
             .build()?;
         Ok(RawClient { http, base: format!("https://{}/api/v1/organizations/demo", fleet.manager) })
     }

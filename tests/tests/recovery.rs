@@ -256,7 +256,7 @@ impl RecoveryLab {
     }
 
     fn run(&self, args: &str) -> Result<String> {
-        self.fleet.roadstead(&args.split(' ').collect::<Vec<_>>()).context(args.to_owned())
+        self.fleet.cli(args).context(args.to_owned())
     }
 
     fn json(&self, args: &str) -> Result<Value> {

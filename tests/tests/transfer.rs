@@ -12,7 +12,7 @@ use serde_json::json;
 
 /// Fills the cluster of `source`, imports it into a new cluster, and imports the export of that again.
 fn check_transfer(fleet: &TestFleet, source: &Path) -> Result<()> {
-    let run = |line: &str| fleet.roadstead(&line.split(' ').collect::<Vec<_>>());
+    let run = |line: &str| fleet.cli(line);
     let from = Kubectl::new(source);
     from.ok("create namespace shop")?;
     from.ok("-n shop create service clusterip web --tcp=80")?;

@@ -273,7 +273,7 @@ fn fleet_starts_while_the_demo_cluster_is_hibernated() -> Result<()> {
         (&["cluster wake demo"], "node-1 ready"),
     ] {
         for command in commands {
-            fleet.roadstead(&command.split(' ').collect::<Vec<_>>())?;
+            fleet.cli(command)?;
         }
         fleet.stop()?;
         fleet.restart()?;

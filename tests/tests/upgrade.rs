@@ -95,7 +95,7 @@ fn an_old_bucket_brings_back_the_whole_fleet() -> Result<()> {
     let old_data = text.lines().find_map(|line| line.strip_prefix("dataDir: ")).context("no dataDir")?;
     let text = text.replace(&format!("sqlite:{old_data}/manager.db"), &database);
     std::fs::write(&config, text.replace(old_data, &data.to_string_lossy()))?;
-    cli(&fleet, &format!("fleet recover --cells-lost --take-over --config {}", config.display()))?;
+    fleet.cli(&format!("fleet recover --cells-lost --take-over --config {}", config.display()))?;
 
     fleet.add_args(&["--database", &database]);
     fleet.restart()?;
@@ -105,9 +105,9 @@ fn an_old_bucket_brings_back_the_whole_fleet() -> Result<()> {
 
 /// Checks that the fleet has everything that `write_missing_data_directory` has created.
 fn check_contents(fleet: &TestFleet) -> Result<()> {
-    let hibernated = cli(fleet, "cluster get asleep --org acme -o json")?;
+    let hibernated = fleet.cli("cluster get asleep --org acme -o json")?;
     ensure!(hibernated.contains("over budget"), "{hibernated}");
-    cli(fleet, "cluster wake asleep --org acme")?;
+    fleet.cli("cluster wake asleep --org acme")?;
 
     for (organization, cluster, secret) in [
         ("demo", "demo", "secret-of-demo"),
@@ -134,7 +134,7 @@ fn check_contents(fleet: &TestFleet) -> Result<()> {
         ("billing subscription --org acme", "team"),
         ("billing prices", "0.5"),
     ] {
-        let output = cli(fleet, command)?;
+        let output = fleet.cli(command)?;
         ensure!(output.contains(expected), "{command}: {output}");
     }
     Ok(())
@@ -146,14 +146,14 @@ fn an_old_backup_can_be_forked_and_restored() -> Result<()> {
     let fleet = start_old_fleet(SUPPORTED_FIXTURE)?;
     let early_revision = std::fs::read_to_string(fleet.data().join(EARLY_REVISION_FILE))?;
     grant_access(&fleet, "acme", "single")?;
-    cli(&fleet, &format!("cluster fork single --name early --org acme --at {early_revision}"))?;
+    fleet.cli(&format!("cluster fork single --name early --org acme --at {early_revision}"))?;
     kubectl(&fleet, "acme", "early")?.wait_for_output(GET_MARKER, "first", TIMEOUT)?;
 
     let single = kubectl(&fleet, "acme", "single")?;
     single.wait_for_output(GET_MARKER, "second", TIMEOUT)?;
-    cli(&fleet, "history undelete configmap deleted --cluster single -n default --org acme")?;
+    fleet.cli("history undelete configmap deleted --cluster single -n default --org acme")?;
     single.wait_for_output("get configmap deleted -o jsonpath={.data.value}", "restored", TIMEOUT)?;
-    cli(&fleet, &format!("cluster restore single --org acme --to {early_revision}"))?;
+    fleet.cli(&format!("cluster restore single --org acme --to {early_revision}"))?;
     single.wait_for_output(GET_MARKER, "first", TIMEOUT).map(drop)
 }
 
@@ -184,7 +184,7 @@ fn write_missing_data_directory() -> Result<()> {
         "access create bob --cluster single --org acme --principal bob@example.com --policy edit --yes",
         "member create ann@example.com --org acme --role developer",
     ] {
-        cli(&fleet, command)?;
+        fleet.cli(command)?;
     }
 
     for (organization, cluster) in [("demo", "demo"), ("acme", "single"), ("acme", "asleep")] {
@@ -200,11 +200,11 @@ fn write_missing_data_directory() -> Result<()> {
         }
         if cluster == "demo" {
             // A rotation writes a checkpoint, and the next change is in the log after it.
-            cli(&fleet, "fleet cluster rotate-key demo --org demo")?;
+            fleet.cli("fleet cluster rotate-key demo --org demo")?;
         }
         kubectl.ok(r#"patch configmap marker -p {"data":{"value":"second"}}"#)?;
     }
-    cli(&fleet, "cluster fork single --name forked --org acme")?;
+    fleet.cli("cluster fork single --name forked --org acme")?;
     kubectl(&fleet, "acme", "forked")?.wait_for_output(GET_MARKER, "second", TIMEOUT)?;
     fleet.roadstead(&[
         "cluster",
@@ -218,8 +218,8 @@ fn write_missing_data_directory() -> Result<()> {
     ])?;
 
     // The second member is only in the journal of the database's dump.
-    cli(&fleet, "fleet backup")?;
-    cli(&fleet, "member create late@example.com --org acme --role viewer")?;
+    fleet.cli("fleet backup")?;
+    fleet.cli("member create late@example.com --org acme --role viewer")?;
     wait_for_recovery_status(&fleet, |status| status["journal_pending_since"].is_null())?;
     fleet.stop()?;
     let store = read_tree(&fleet.data().join("cells/cell-1/store/checkpoints"))?;
@@ -259,7 +259,7 @@ fn fixture(name: &str) -> PathBuf {
 }
 
 fn wait_for_recovery_status(fleet: &TestFleet, is_done: fn(&Value) -> bool) -> Result<()> {
-    let read = || Ok(serde_json::from_str(&cli(fleet, "fleet recovery-status -o json")?)?);
+    let read = || Ok(serde_json::from_str(&fleet.cli("fleet recovery-status -o json")?)?);
     let status = Wait::up_to(TIMEOUT).blocking_until("the recovery status matches", read, is_done);
     status.map(drop).with_context(|| fleet.logs())
 }
@@ -289,14 +289,9 @@ fn start_old_fleet(name: &str) -> Result<TestFleet> {
     TestFleet::start(FleetOptions { cells: 3, initial_data, ..FleetOptions::default() })
 }
 
-fn cli(fleet: &TestFleet, command: &str) -> Result<String> {
-    fleet.roadstead(&command.split(' ').collect::<Vec<_>>())
-}
-
 /// The operator needs a grant, because the old organization has a member.
 fn grant_access(fleet: &TestFleet, organization: &str, cluster: &str) -> Result<()> {
-    cli(fleet, &format!("fleet grant create --cluster {cluster} --org {organization} --reason test"))
-        .map(drop)
+    fleet.cli(&format!("fleet grant create --cluster {cluster} --org {organization} --reason test")).map(drop)
 }
 
 fn kubectl(fleet: &TestFleet, organization: &str, cluster: &str) -> Result<Kubectl> {
@@ -304,7 +299,7 @@ fn kubectl(fleet: &TestFleet, organization: &str, cluster: &str) -> Result<Kubec
     let path = fleet.data().join(format!("{organization}-{cluster}.kubeconfig"));
     std::fs::write(
         &path,
-        cli(fleet, &format!("cluster kubeconfig --certificate {cluster} --org {organization}"))?,
+        fleet.cli(&format!("cluster kubeconfig --certificate {cluster} --org {organization}"))?,
     )?;
     Ok(Kubectl::new(&path))
 }

@@ -78,18 +78,7 @@ async fn data_follows_its_pod_to_a_replacement_machine() -> Result<()> {
 
 async fn replace_machine(fleet: &TestFleet) -> Result<()> {
     let kubectl = fleet.kubectl();
-    fleet.roadstead(&[
-        "nodepool",
-        "create",
-        "workers",
-        "--org",
-        "demo",
-        "--cluster",
-        "demo",
-        "--size",
-        "1",
-        "--wait",
-    ])?;
+    fleet.cli("nodepool create workers --org demo --cluster demo --size 1 --wait")?;
     kubectl.wait_for_output("get csidrivers", "disk.roadstead.dev", TIMEOUT)?;
     expand_claim(fleet)?;
     kubectl.ok_with(&["apply", "-f", "-"], DATABASE)?;

@@ -11,6 +11,7 @@ use base_poll::Wait;
 use client_rest::ManagerClient;
 use dev_testkit::{
     ApiClient, Kubeconfig, SmtpServer, binary_under_test, command_with_death_signal, free_port, spawn_child,
+    stdout_of,
 };
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -160,9 +161,7 @@ impl CopyLab {
 
     /// Runs a command as the operator of `fleet`.
     pub(super) fn run(&self, fleet: &str, line: &str) -> Result<String> {
-        let output = self.command(line)?.env("ROADSTEAD_DATA", fleet).output()?;
-        ensure!(output.status.success(), "{line}: {}", String::from_utf8_lossy(&output.stderr));
-        Ok(String::from_utf8(output.stdout)?)
+        stdout_of(self.command(line)?.env("ROADSTEAD_DATA", fleet))
     }
 
     /// Ignores the exit code, which says whether the fleet has problems.

@@ -10,7 +10,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
-use dev_testkit::{ApiClient, CellFiles, FleetOptions, Kubeconfig, TestFleet, rerun_in_namespaces};
+use dev_testkit::{
+    ApiClient, CellFiles, FleetOptions, Kubeconfig, TestFleet, rerun_in_namespaces, stdout_of,
+};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
@@ -56,7 +58,7 @@ impl TestCells {
         for cell in ALL_CELLS {
             let own_disk = r#"mv "$0" "$0.old"; mkdir "$0"; mount -t tmpfs -o size=192m disk "$0"
                 cp -a --sparse=never "$0.old/." "$0"; rm -r "$0.old""#;
-            run(Command::new("sh").args(["-ec", own_disk]).arg(cells.path(cell, "store")))?;
+            stdout_of(Command::new("sh").args(["-ec", own_disk]).arg(cells.path(cell, "store")))?;
             cells.set_clock(cell, 0)?;
             cells.start(cell)?;
         }
@@ -229,11 +231,5 @@ pub fn others(cell: usize) -> [usize; 2] {
 }
 
 fn nft(commands: &str) -> Result<()> {
-    run(Command::new("nft").arg(commands))
-}
-
-fn run(command: &mut Command) -> Result<()> {
-    let output = command.output().with_context(|| format!("{command:?}"))?;
-    ensure!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
-    Ok(())
+    stdout_of(Command::new("nft").arg(commands)).map(drop)
 }

@@ -76,9 +76,7 @@ impl TestCluster {
     }
 
     pub(super) fn roadstead(&self, line: &str) -> Result<String> {
-        self.fleet
-            .roadstead(&line.split(' ').collect::<Vec<_>>())
-            .with_context(|| format!("`roadstead {line}`"))
+        self.fleet.cli(line).with_context(|| format!("`roadstead {line}`"))
     }
 
     pub(super) fn nodepool(&self, line: &str) -> Result<String> {

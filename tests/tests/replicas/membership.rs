@@ -47,7 +47,7 @@ async fn change_replicas(fleet: &TestFleet) -> Result<()> {
         ("cluster update blue --org acme --replicas 1", 1),
     ] {
         let first = settled_cells(&client, &cluster).await?[0];
-        run(fleet, &format!("{} --timeout 90s", command.replace("FIRST", &format!("cell-{first}"))))?;
+        fleet.cli(&format!("{} --timeout 90s", command.replace("FIRST", &format!("cell-{first}"))))?;
         let current_cells = settled_cells(&client, &cluster).await?;
         ensure!(current_cells.len() == replicas, "{command}: {current_cells:?}");
         ensure!(
@@ -68,7 +68,8 @@ async fn change_replicas(fleet: &TestFleet) -> Result<()> {
         }
     }
 
-    let refused = run(fleet, "cluster update blue --org acme --replicas 5")
+    let refused = fleet
+        .cli("cluster update blue --org acme --replicas 5")
         .err()
         .context("the resize must fail while a cell is draining")?;
     ensure!(refused.to_string().contains("but only 3 can"), "{refused}");
@@ -138,7 +139,7 @@ async fn lose_cells(fleet: &mut TestFleet) -> Result<()> {
 
     // The replacement has a quorum only if the rebuilt replica votes.
     let paused = PausedCell::cell(fleet, dead)?;
-    run(fleet, &format!("cell replace cell-{dead} --timeout 90s"))?;
+    fleet.cli(&format!("cell replace cell-{dead} --timeout 90s"))?;
     let cells = settled_cells(&client, &cluster).await?;
     ensure!(cells.len() == 3 && !cells.contains(&dead), "{cells:?}");
     drop(paused);
@@ -146,7 +147,7 @@ async fn lose_cells(fleet: &mut TestFleet) -> Result<()> {
         Ok(!has_cluster_files(fleet, dead, &cluster)?)
     })
     .await?;
-    run(fleet, &format!("cell resume cell-{dead}"))?;
+    fleet.cli(&format!("cell resume cell-{dead}"))?;
 
     let survivor = direct_client(fleet, cells[2], &config)?;
     serves(fleet, cells[2]).await?;
@@ -172,10 +173,10 @@ async fn lose_cells(fleet: &mut TestFleet) -> Result<()> {
         config_path(fleet, cells[2]),
         cluster.id
     );
-    ensure!(run(fleet, &recover).is_err(), "recovery must fail while the cell is running");
+    ensure!(fleet.cli(&recover).is_err(), "recovery must fail while the cell is running");
     fleet.kill()?;
     drop(paused);
-    WAIT.until_true("the cluster is recovered", async || Ok(run(fleet, &recover)?.contains("in epoch 1")))
+    WAIT.until_true("the cluster is recovered", async || Ok(fleet.cli(&recover)?.contains("in epoch 1")))
         .await?;
     // The old members restart too, and would form a majority.
     fleet.restart()?;
@@ -215,18 +216,18 @@ async fn recover_quorum_on_a_running_cell(
     })
     .await?;
     ensure!(
-        run(fleet, "fleet recover-quorum --yes")?.contains("no cluster"),
+        fleet.cli("fleet recover-quorum --yes")?.contains("no cluster"),
         "the cells are not marked as lost"
     );
 
     for cell in lost {
-        run(fleet, &format!("cell replace cell-{cell} --wait=false"))?;
+        fleet.cli(&format!("cell replace cell-{cell} --wait=false"))?;
     }
-    let preview = run(fleet, "fleet recover-quorum --dry-run")?;
+    let preview = fleet.cli("fleet recover-quorum --dry-run")?;
     ensure!(preview.contains("2 of 3") && preview.contains(&format!("cell-{}", cells[2])), "{preview}");
     ensure!(preview.contains("Keep those cells off"), "{preview}");
-    ensure!(run(fleet, "fleet recover-quorum").is_err(), "it must ask first");
-    ensure!(run(fleet, "fleet recover-quorum --yes")?.contains("recovered 1 cluster"));
+    ensure!(fleet.cli("fleet recover-quorum").is_err(), "it must ask first");
+    ensure!(fleet.cli("fleet recover-quorum --yes")?.contains("recovered 1 cluster"));
     let written =
         async || ApiClient::new(config)?.create(CONFIG_MAPS, &config_map("online")).await.map(|_| true);
     WAIT.until_true("a write succeeds", written).await?;
@@ -265,16 +266,16 @@ async fn leaders_leave_a_draining_cell_and_return_after_resume() -> Result<()> {
     };
     let spread = |leaders: &[u32]| !leaders.contains(&0);
     WAIT.until_true("leaders are spread", async || leaders_match(spread).await).await?;
-    let output = run(&fleet, "cell drain cell-1 --leaders --timeout 90s")?;
+    let output = fleet.cli("cell drain cell-1 --leaders --timeout 90s")?;
     ensure!(output.contains("6 replicas and 0 leaders"), "{output}");
     WAIT.until_true("cell-1 has no leaders", async || leaders_match(|leaders| leaders[0] == 0).await).await?;
-    ensure!(run(&fleet, "cell list")?.contains("draining"));
+    ensure!(fleet.cli("cell list")?.contains("draining"));
 
     let zone = client.cells().await?[0].zone.clone();
-    let forecast = run(&fleet, &format!("cell drain --zone {zone} --dry-run"))?;
+    let forecast = fleet.cli(&format!("cell drain --zone {zone} --dry-run"))?;
     ensure!(forecast.contains("cell-1") && forecast.contains("replicas that move:  0"), "{forecast}");
-    ensure!(run(&fleet, &format!("cell drain --zone {zone}")).is_err(), "it must ask first");
-    run(&fleet, &format!("cell resume --zone {zone}"))?;
+    ensure!(fleet.cli(&format!("cell drain --zone {zone}")).is_err(), "it must ask first");
+    fleet.cli(&format!("cell resume --zone {zone}"))?;
     WAIT.until_true("leaders are spread again", async || leaders_match(spread).await).await
 }
 
@@ -283,7 +284,7 @@ async fn leaders_leave_a_draining_cell_and_return_after_resume() -> Result<()> {
 async fn deleting_a_cluster_on_a_lost_cell_lists_leftovers_in_the_receipt() -> Result<()> {
     let fleet = TestFleet::start(FleetOptions { cells: 2, demo: false, ..FleetOptions::default() })?;
     let (client, cluster) = create(&fleet, 1).await?;
-    run(&fleet, "cluster kubeconfig blue --org acme --at latest")?;
+    fleet.cli("cluster kubeconfig blue --org acme --at latest")?;
     let backup_dir = fleet.data().join(format!("backups/{}", cluster.id));
 
     let cell = settled_cells(&client, &cluster).await?[0];
@@ -293,11 +294,11 @@ async fn deleting_a_cluster_on_a_lost_cell_lists_leftovers_in_the_receipt() -> R
     })
     .await?;
 
-    run(&fleet, "cluster delete blue --org acme --purge --yes --wait=false")?;
+    fleet.cli("cluster delete blue --org acme --purge --yes --wait=false")?;
     ensure!(backup_dir.exists(), "deletion must wait for a cell that is only unreachable");
 
-    run(&fleet, &format!("cell replace cell-{cell} --timeout 90s"))?;
-    let receipts = || run(&fleet, "cluster receipt list --org acme -o json");
+    fleet.cli(&format!("cell replace cell-{cell} --timeout 90s"))?;
+    let receipts = || fleet.cli("cluster receipt list --org acme -o json");
     fleet.with_diagnostics(
         WAIT.until_true("there is a receipt", async || Ok(receipts()?.contains("blue"))).await,
     )?;
@@ -327,20 +328,20 @@ async fn delete_and_recover(fleet: &mut TestFleet) -> Result<()> {
     let (client, cluster) = create(fleet, 3).await?;
     let config = kubeconfig(&client, &cluster).await?;
     ApiClient::new(&config)?.create(CONFIG_MAPS, &config_map("kept")).await?;
-    let token = run(fleet, "token create ci --role admin --org acme -o json")?;
+    let token = fleet.cli("token create ci --role admin --org acme -o json")?;
     let token: fleet_model::CreatedToken = serde_json::from_str(&token)?;
     let revoked_config = kubeconfig(&fleet.client_with(&token.secret)?, &cluster).await?;
     ApiClient::new(&revoked_config)?.get(CONFIG_MAPS).await?;
     let cells = settled_cells(&client, &cluster).await?;
 
-    run(fleet, "cluster delete blue --org acme --yes")?;
+    fleet.cli("cluster delete blue --org acme --yes")?;
     for cell in &cells {
         let (status, body) =
             direct_client(fleet, *cell, &config)?.call(Method::GET, CONFIG_MAPS, None).await?;
         ensure!(status == 503 && body.to_string().contains("deleted"), "cell {cell}: {status} {body}");
     }
     client.delete_token(&token.token.id).await?;
-    run(fleet, &format!("cell drain cell-{} --timeout 90s", cells[0]))?;
+    fleet.cli(&format!("cell drain cell-{} --timeout 90s", cells[0]))?;
     WAIT.until_true("the replica has left", async || Ok(!has_cluster_files(fleet, cells[0], &cluster)?))
         .await?;
     fleet.stop()?;
@@ -351,16 +352,16 @@ async fn delete_and_recover(fleet: &mut TestFleet) -> Result<()> {
     );
 
     // The name is free, so it no longer identifies one cluster.
-    run(fleet, "cluster create blue --org acme --replicas 1")?;
+    fleet.cli("cluster create blue --org acme --replicas 1")?;
     for (command, expected) in [
         ("cluster recover blue --org acme", "under another name"),
         ("cluster delete blue --org acme --purge --yes", "several clusters are named blue"),
     ] {
-        let error = run(fleet, command).err().context(command)?.to_string();
+        let error = fleet.cli(command).err().context(command)?.to_string();
         ensure!(error.contains(expected), "{command}: {error}");
     }
-    ensure!(run(fleet, "cluster list --deleted --org acme")?.contains(&cluster.id.to_string()));
-    ensure!(run(fleet, "cluster recover blue --org acme --name old")?.contains(&cluster.id.to_string()));
+    ensure!(fleet.cli("cluster list --deleted --org acme")?.contains(&cluster.id.to_string()));
+    ensure!(fleet.cli("cluster recover blue --org acme --name old")?.contains(&cluster.id.to_string()));
     let api = ApiClient::new(&config)?;
     WAIT.until_true("the old kubeconfig works", async || {
         Ok(api.get(&format!("{CONFIG_MAPS}/kept")).await.is_ok())
@@ -371,10 +372,10 @@ async fn delete_and_recover(fleet: &mut TestFleet) -> Result<()> {
     ensure!(status == 401, "{status} {body}");
 
     // A hibernated group has no leader, but a deletion needs one.
-    run(fleet, "cluster hibernate old --org acme --yes")?;
-    run(fleet, "cluster delete old --org acme --yes --timeout 60s")?;
+    fleet.cli("cluster hibernate old --org acme --yes")?;
+    fleet.cli("cluster delete old --org acme --yes --timeout 60s")?;
     ensure!(fleet.client()?.receipts(&cluster.organization).await?.is_empty(), "a receipt before the purge");
-    run(fleet, "cluster delete old --org acme --purge --yes --timeout 60s")?;
+    fleet.cli("cluster delete old --org acme --purge --yes --timeout 60s")?;
     ensure!(fleet.client()?.receipt(&cluster.organization, cluster.id).await?.name.as_str() == "old");
     for cell in 1..=4 {
         ensure!(!has_cluster_files(fleet, cell, &cluster)?, "cell {cell} still has the cluster");
@@ -398,10 +399,6 @@ impl Drop for PausedCell {
         // The cell may have been killed.
         let _ = kill(self.0, Signal::SIGCONT);
     }
-}
-
-pub(super) fn run(fleet: &TestFleet, command: &str) -> Result<String> {
-    fleet.roadstead(&command.split(' ').collect::<Vec<_>>())
 }
 
 /// Waits until the cluster has no running operation, and returns the numbers of its cells.

@@ -10,7 +10,7 @@ use dev_testkit::{ApiClient, FleetOptions, Kubeconfig, TestFleet, spawn_child, s
 use fleet_model::Cluster;
 use serde_json::Value;
 
-use crate::replicas::membership::{PausedCell, WAIT, run, settled_cells};
+use crate::replicas::membership::{PausedCell, WAIT, settled_cells};
 use crate::replicas::{
     CONFIG_MAPS, api_address, config_map, config_path, create, direct_client, kubeconfig, names,
 };
@@ -63,17 +63,17 @@ async fn restore_two_of_three(fleet: &mut TestFleet) -> Result<()> {
 
     // The copy outlasts a restart and a move, until the operator has reviewed it.
     WAIT.until_true("the cluster shrinks", async || {
-        run(fleet, "cluster update blue --org acme --replicas 1").map(|_| true)
+        fleet.cli("cluster update blue --org acme --replicas 1").map(|_| true)
     })
     .await?;
     if settled_cells(&client, &cluster).await? == [3] {
-        run(fleet, "fleet cluster move blue --org acme --from cell-3")?;
+        fleet.cli("fleet cluster move blue --org acme --from cell-3")?;
     }
     wait_for_status(fleet, "--set-aside 1").await?;
     let copy = cell_directory(fleet, 3).join(format!("store/damaged/{}/1", cluster.id));
     ensure!(copy.exists(), "the move has erased the copy");
 
-    WAIT.until_true("the state is accepted", async || run(fleet, ACCEPT_STATE).map(|_| true)).await?;
+    WAIT.until_true("the state is accepted", async || fleet.cli(ACCEPT_STATE).map(|_| true)).await?;
     WAIT.until_true("the copy is erased", async || Ok(!copy.exists())).await?;
     let api = ApiClient::new(&config)?;
     check_continues_after(fleet, &cluster, &api, lost_revision).await
@@ -98,7 +98,7 @@ async fn a_cell_whose_store_was_deleted_is_named_and_can_be_drained() -> Result<
     write(&api, "kept", 1).await?;
     wait_for_status(&fleet, &format!("cell-{cell}: its data directory was deleted")).await?;
 
-    run(&fleet, &format!("cell drain cell-{cell}")).with_context(|| fleet.logs())?;
+    fleet.cli(&format!("cell drain cell-{cell}")).with_context(|| fleet.logs())?;
     ensure!(settled_cells(&client, &cluster).await? != [cell], "the cluster has not moved");
     ensure!(names(&api).await?.contains("kept-0"));
     Ok(())
@@ -123,7 +123,7 @@ async fn restore_single_replica(fleet: &mut TestFleet) -> Result<()> {
         ensure!(names(&api).await.is_err(), "the old disk has served before `{command}`");
         wait_for_status(fleet, "continue from the backup with `roadstead fleet cluster rebuild`").await?;
 
-        run(fleet, command)?;
+        fleet.cli(command)?;
         WAIT.until_true(command, async || Ok(names(&api).await?.contains("lost-9") == has_writes)).await?;
         if command != report_only {
             check_continues_after(fleet, &cluster, &api, lost_revision).await?;
@@ -151,9 +151,9 @@ async fn return_after_recovery(fleet: &mut TestFleet) -> Result<()> {
     })
     .await?;
     for cell in [1, 2] {
-        run(fleet, &format!("cell replace cell-{cell} --wait=false"))?;
+        fleet.cli(&format!("cell replace cell-{cell} --wait=false"))?;
     }
-    ensure!(run(fleet, "fleet recover-quorum --yes")?.contains("recovered 1 cluster"));
+    ensure!(fleet.cli("fleet recover-quorum --yes")?.contains("recovered 1 cluster"));
     fleet.kill()?;
     drop(paused);
 
@@ -232,7 +232,7 @@ async fn a_hibernated_cluster_renews_a_backup_that_was_rolled_back() -> Result<(
     let old_manifest = std::fs::read(&manifest)?;
 
     let revision = write(&api, "late", 1).await?;
-    run(&fleet, "cluster hibernate blue --org acme --yes")?;
+    fleet.cli("cluster hibernate blue --org acme --yes")?;
     wait_for_backup(&fleet, &cluster, revision).await?;
 
     // The replicas wake each other while they close, which also renews the backup.
@@ -249,8 +249,7 @@ async fn a_hibernated_cluster_renews_a_backup_that_was_rolled_back() -> Result<(
 
 fn force_new_group(fleet: &TestFleet, cell: u8, cluster: &Cluster) -> Result<()> {
     let config = config_path(fleet, cell);
-    run(fleet, &format!("cell recover --force-new-group --config {config} --cluster {}", cluster.id))
-        .map(drop)
+    fleet.cli(&format!("cell recover --force-new-group --config {config} --cluster {}", cluster.id)).map(drop)
 }
 
 async fn check_old_half_is_stopped(fleet: &TestFleet, config: &Kubeconfig) -> Result<()> {

@@ -4,7 +4,7 @@ use anyhow::{Context, Result, ensure};
 use dev_testkit::{ApiClient, FleetOptions, TestFleet};
 use fleet_model::version::{BuildVersion, TEST_OVERRIDE_VARIABLE};
 
-use super::membership::{PausedCell, WAIT, run, settled_cells};
+use super::membership::{PausedCell, WAIT, settled_cells};
 use super::{CONFIG_MAPS, config_map, create, direct_client, kubeconfig, names};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -20,7 +20,7 @@ async fn create_during_outage(fleet: &TestFleet) -> Result<()> {
     client.create_organization(&org).await?;
     // The manager has not noticed the outage when the request arrives.
     let paused = PausedCell::cell(fleet, 3)?;
-    run(fleet, "cluster create blue --org acme")?;
+    fleet.cli("cluster create blue --org acme")?;
     let cluster = client.clusters(&org).await?.pop().context("no cluster")?;
     ensure!(cluster.replicas == 3 && cluster.cells.len() == 2, "{cluster:?}");
     let config = kubeconfig(&client, &cluster).await?;
@@ -29,7 +29,7 @@ async fn create_during_outage(fleet: &TestFleet) -> Result<()> {
         Ok(client.rebalance_status().await?.blocked.iter().any(|line| line.starts_with("blue of acme")))
     })
     .await?;
-    let explanation = run(fleet, "fleet cluster placement blue --org acme")?;
+    let explanation = fleet.cli("fleet cluster placement blue --org acme")?;
     ensure!(explanation.contains("the cell is unreachable"), "{explanation}");
     let first = "cell-1".parse()?;
     ensure!(client.check_cell_stop(&first).await?.without_quorum == 1);
@@ -62,13 +62,13 @@ async fn an_empty_cell_is_filled_unless_rebalancing_is_paused() -> Result<()> {
 }
 
 async fn fill_empty_cell(fleet: &TestFleet) -> Result<()> {
-    run(fleet, "fleet rebalance --pause")?;
-    run(fleet, "cell drain cell-2")?;
+    fleet.cli("fleet rebalance --pause")?;
+    fleet.cli("cell drain cell-2")?;
     let (client, _) = create(fleet, 1).await?;
     for number in 1..6 {
-        run(fleet, &format!("cluster create c{number} --org acme"))?;
+        fleet.cli(&format!("cluster create c{number} --org acme"))?;
     }
-    run(fleet, "cell resume cell-2")?;
+    fleet.cli("cell resume cell-2")?;
     let has_settled = async |message: &str, expected: [u32; 2]| {
         let status = client.rebalance_status().await?;
         let counts: Vec<u32> = client.cells().await?.iter().map(|cell| cell.clusters).collect();
@@ -76,7 +76,7 @@ async fn fill_empty_cell(fleet: &TestFleet) -> Result<()> {
     };
     WAIT.until_true("rebalancing is paused", async || has_settled("paused by the operator", [6, 0]).await)
         .await?;
-    run(fleet, "fleet rebalance --resume")?;
+    fleet.cli("fleet rebalance --resume")?;
     WAIT.until_true("the cells are balanced", async || has_settled("balanced", [4, 2]).await)
         .await
         .context("a cell receives replicas only if 20 % of its memory is free")
@@ -87,13 +87,13 @@ async fn fill_empty_cell(fleet: &TestFleet) -> Result<()> {
 fn a_finalized_format_refuses_the_previous_version() -> Result<()> {
     let mut fleet = TestFleet::start(FleetOptions { demo: false, ..FleetOptions::default() })?;
     let BuildVersion { version, min_format, max_format } = BuildVersion::current();
-    let steps = run(&fleet, "fleet upgrade --to 99.0.0 --dry-run")?;
+    let steps = fleet.cli("fleet upgrade --to 99.0.0 --dry-run")?;
     ensure!(
         steps.lines().nth(1).is_some_and(|line| line.starts_with("manager")) && steps.contains("cell-1"),
         "{steps}"
     );
     let error =
-        run(&fleet, "fleet upgrade --to 99.0.0 --command true --timeout 2s").err().context("it succeeded")?;
+        fleet.cli("fleet upgrade --to 99.0.0 --command true --timeout 2s").err().context("it succeeded")?;
     ensure!(error.to_string().contains("has not reported version 99.0.0"), "{error}");
 
     let next_format = max_format + 1;
@@ -101,11 +101,11 @@ fn a_finalized_format_refuses_the_previous_version() -> Result<()> {
     fleet.set_env(vec![(TEST_OVERRIDE_VARIABLE, format!("99.0.0,{min_format},{next_format}"))]);
     fleet.restart()?;
     let rollback = format!("fleet upgrade --to {version} --rollback --dry-run");
-    fleet.with_diagnostics(run(&fleet, &rollback))?;
+    fleet.with_diagnostics(fleet.cli(&rollback))?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let finalized = async || Ok(run(&fleet, "fleet finalize")?.contains(&format!("format {next_format}")));
+    let finalized = async || Ok(fleet.cli("fleet finalize")?.contains(&format!("format {next_format}")));
     fleet.with_diagnostics(runtime.block_on(WAIT.until_true("all members have reported", finalized)))?;
-    let error = run(&fleet, &rollback).err().context("the rollback was planned")?;
+    let error = fleet.cli(&rollback).err().context("the rollback was planned")?;
     ensure!(error.to_string().contains("cannot read data format"), "{error}");
     let recorded = async || {
         Ok(std::fs::read_to_string(fleet.data().join("cells/cell-1/format"))?.trim()

@@ -13,7 +13,7 @@ use base_ids::ClusterId;
 use client_rest::ManagerClient;
 use dev_testkit::{
     ApiClient, Kubeconfig, SmtpServer, binary_under_test, command_with_death_signal, free_port, spawn_child,
-    tool,
+    stdout_of, tool,
 };
 use fleet_model::CellInfo;
 use jiff::Timestamp;
@@ -347,12 +347,4 @@ impl Drop for ShardedFleet {
             let _ = child.wait();
         }
     }
-}
-
-/// Runs a command, and returns its standard output. The error has its standard error.
-pub(super) fn stdout_of(command: &mut Command) -> Result<String> {
-    let output = command.output()?;
-    let args: Vec<_> = command.get_args().collect();
-    ensure!(output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&output.stderr));
-    Ok(String::from_utf8(output.stdout)?)
 }

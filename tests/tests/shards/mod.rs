@@ -15,10 +15,10 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use base_ids::Slug;
 use base_poll::Wait;
-use dev_testkit::Scenarios;
+use dev_testkit::{Scenarios, stdout_of};
 
 use self::bucket::VersionedBucket;
-use self::fleet::{ShardedFleet, TestCluster, stdout_of};
+use self::fleet::{ShardedFleet, TestCluster};
 use self::hostile::{HostileCell, Target};
 use self::moves::{MoveOrigin, follow_move, move_while_serving};
 

@@ -257,6 +257,11 @@ impl TestFleet {
         Ok(String::from_utf8(output.stdout)?)
     }
 
+    /// Like [`TestFleet::roadstead`], for arguments that are separated by single spaces.
+    pub fn cli(&self, line: &str) -> Result<String> {
+        self.roadstead(&line.split(' ').collect::<Vec<_>>())
+    }
+
     pub fn data(&self) -> &Path {
         self.dir.path()
     }

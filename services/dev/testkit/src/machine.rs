@@ -141,11 +141,7 @@ fn interface_of(address: std::net::Ipv4Addr) -> Result<String> {
 }
 
 fn ip(arguments: &str) -> Result<String> {
-    let output = Command::new("ip").args(arguments.split(' ')).output().context("ip (Debian's iproute2)")?;
-    if !output.status.success() {
-        bail!("ip {arguments}: {}", String::from_utf8_lossy(&output.stderr).trim());
-    }
-    Ok(String::from_utf8(output.stdout)?)
+    crate::stdout_of(Command::new("ip").args(arguments.split(' ')))
 }
 
 /// Removes a cgroup depth first, because only empty cgroups can be removed.

@@ -81,10 +81,7 @@ impl TestPostgres {
     pub fn database(&mut self) -> Result<String> {
         self.databases += 1;
         let name = format!("test{}", self.databases);
-        let output = self.program("createdb").args(["--username=postgres", &name]).output()?;
-        if !output.status.success() {
-            bail!("createdb: {}", String::from_utf8_lossy(&output.stderr));
-        }
+        crate::stdout_of(self.program("createdb").args(["--username=postgres", &name]))?;
         Ok(format!("postgres://postgres@{}/{name}", self.address))
     }
 
@@ -94,10 +91,7 @@ impl TestPostgres {
         std::fs::write(&file, script)?;
         let mut psql = self.program("psql");
         psql.args(["--quiet", "--no-psqlrc", "--set=ON_ERROR_STOP=1", "--dbname", url]);
-        let output = psql.stdin(std::fs::File::open(file)?).output()?;
-        if !output.status.success() {
-            bail!("psql: {}", String::from_utf8_lossy(&output.stderr));
-        }
+        crate::stdout_of(psql.stdin(std::fs::File::open(file)?))?;
         Ok(())
     }
 
@@ -153,16 +147,13 @@ fn create_data_dir(programs: &Path, user: Option<&User>, data: &Path) -> Result<
         return copy_dir(&template, data);
     }
 
-    let output = command(programs, "initdb", user)
-        .args(["--username=postgres", "--auth=trust", "--encoding=UTF8", "--locale=C.UTF-8", "--no-sync"])
-        .args(["--wal-segsize=1", "--pgdata"])
-        .arg(data)
-        .current_dir("/")
-        .output()
-        .context("failed to start initdb")?;
-    if !output.status.success() {
-        bail!("initdb: {}", String::from_utf8_lossy(&output.stderr));
-    }
+    crate::stdout_of(
+        command(programs, "initdb", user)
+            .args(["--username=postgres", "--auth=trust", "--encoding=UTF8", "--locale=C.UTF-8", "--no-sync"])
+            .args(["--wal-segsize=1", "--pgdata"])
+            .arg(data)
+            .current_dir("/"),
+    )?;
 
     // The template appears only when it is complete. The rename fails if another test was faster, which is fine.
     let staging = tempfile::tempdir_in(template.parent().context("the test binary has no directory")?)?;
@@ -173,10 +164,7 @@ fn create_data_dir(programs: &Path, user: Option<&User>, data: &Path) -> Result<
 
 /// Copies a directory with its owners and modes.
 fn copy_dir(source: &Path, destination: &Path) -> Result<()> {
-    let output = Command::new("cp").arg("--archive").arg(source).arg(destination).output()?;
-    if !output.status.success() {
-        bail!("cp: {}", String::from_utf8_lossy(&output.stderr));
-    }
+    crate::stdout_of(Command::new("cp").arg("--archive").arg(source).arg(destination))?;
     Ok(())
 }
 

@@ -140,7 +140,7 @@ fn other_clusters_have_their_own_families(fleet: &TestFleet) -> Result<()> {
         ("create", "plain", false),
     ] {
         let args = format!("cluster {verb} {name} --wait");
-        fleet.roadstead(&args.split(' ').collect::<Vec<_>>())?;
+        fleet.cli(&args)?;
         let cluster: Value =
             serde_json::from_str(&fleet.roadstead(&["cluster", "get", name, "-o", "json"])?)?;
         ensure!(cluster["dual_stack"] == expected, "{cluster}");

@@ -187,16 +187,7 @@ impl FleetScenario<'_> {
         {
             ensure!(output.contains(&expected), "{expected} is not in {output}");
         }
-        self.roadstead(&[
-            "nodepool",
-            "create",
-            "workers",
-            "--cluster",
-            "blue",
-            "--size",
-            "2",
-            "--wait=false",
-        ])?;
+        self.fleet.cli("nodepool create workers --cluster blue --size 2 --wait=false --org acme")?;
         let pool = self.until_pool("the pool reports the cause", |pool| {
             pool["message"].as_str().is_some_and(|message| message.contains("the provider is not available"))
         });
@@ -505,18 +496,9 @@ impl FleetScenario<'_> {
     }
 
     fn resize(&self, size: u32) -> Result<()> {
-        let size = size.to_string();
-        self.roadstead(&[
-            "nodepool",
-            "resize",
-            "workers",
-            "--cluster",
-            "blue",
-            "--size",
-            &size,
-            "--wait=false",
-            "--yes",
-        ])?;
+        self.fleet.cli(&format!(
+            "nodepool resize workers --cluster blue --size {size} --wait=false --yes --org acme"
+        ))?;
         Ok(())
     }
 

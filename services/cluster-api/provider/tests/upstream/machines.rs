@@ -195,7 +195,6 @@ fn write_boot_script(dir: &Path, bootstrap_data: &str) -> Result<()> {
 }
 
 fn shell(script: &str) -> Result<()> {
-    let output = Command::new("sh").args(["-ec", script]).output()?;
-    ensure!(output.status.success(), "{script}: {}", String::from_utf8_lossy(&output.stderr));
+    dev_testkit::stdout_of(Command::new("sh").args(["-ec", script]))?;
     Ok(())
 }

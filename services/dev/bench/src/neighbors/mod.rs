@@ -104,11 +104,7 @@ impl Tenant {
         fleet.client()?.create_organization(org).await?;
         let tenant = Tenant::create(fleet, org, "first", source).await?;
 
-        let token = Some(create_token(fleet, Role::Operator, None).await?);
-        let operator = Endpoint { token, ..manager_endpoint(fleet, source)? };
-        let path = format!("/api/v1/organizations/{org}/subscription");
-        send_once(&operator.client()?, &Call::patch(&path, serde_json::json!({"plan": SIGN_UP_PLAN})))
-            .await?;
+        fleet.client()?.update_subscription(org, &serde_json::json!({"plan": SIGN_UP_PLAN})).await?;
         Ok(tenant)
     }
 

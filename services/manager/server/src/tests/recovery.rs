@@ -22,6 +22,7 @@ use serde_json::json;
 use tempfile::TempDir;
 
 use super::scaling::WAIT;
+use super::sso::revoked_names;
 use super::{Harness, PASSWORD, TestCredentials};
 
 scenarios!(
@@ -174,19 +175,6 @@ async fn request_kubeconfig(harness: &Harness, credentials: &TestCredentials) {
         .expect_status(503);
 }
 
-async fn revoked_users(harness: &Harness, organization: OrgId) -> Vec<String> {
-    harness
-        .manager
-        .state
-        .db
-        .revocations(organization)
-        .await
-        .unwrap()
-        .into_iter()
-        .map(|row| row.user)
-        .collect()
-}
-
 /// A fleet that has changed since its dump.
 struct History {
     old_dump: Vec<u8>,
@@ -272,7 +260,7 @@ impl History {
         let members: Vec<_> =
             members.iter().map(|member| (member.user.email.as_str(), member.role)).collect();
         assert_eq!(members, [("ann@red.example", Role::Admin), ("cy@red.example", Role::Viewer)], "{case}");
-        assert_eq!(revoked_users(harness, self.red).await, ["bob@red.example"], "{case}");
+        assert_eq!(revoked_names(harness, self.red).await, ["bob@red.example"], "{case}");
         assert!(state.settings().removed_members.contains(&self.removed_member), "{case}");
         assert_eq!(pool_names(harness, self.kept).await, ["workers"], "{case}");
         assert_eq!(state.db.cluster_row(self.purged).await.unwrap(), None, "{case}");
@@ -293,7 +281,7 @@ impl History {
             .send(&self.operator, "DELETE", &format!("/api/v1/tokens/{id}"), None)
             .await
             .expect_status(202);
-        assert!(revoked_users(harness, self.red).await.contains(&format!("token:{id}")), "{case}");
+        assert!(revoked_names(harness, self.red).await.contains(&format!("token:{id}")), "{case}");
     }
 }
 
@@ -552,7 +540,7 @@ async fn cells_restore_what_no_journal_has(site: &mut Site) {
     // The new cell must still refuse an assignment that is built from the replaced row.
     let (_, late) = driver::prepare_assignment(&after.manager.state, &outdated).await.unwrap();
     assert!(late.confirmed_generation < row.assigned_generation, "{late:?}");
-    assert_eq!(revoked_users(&after, red).await, [format!("token:{revoked}")]);
+    assert_eq!(revoked_names(&after, red).await, [format!("token:{revoked}")]);
     assert_eq!((status_of(&after, &token).await, status_of(&after, &session).await), (401, 401));
     let name = async |id| db.cluster_row(id).await.unwrap().unwrap().cluster.name.to_string();
     assert_eq!(name(newer_shop).await, "shop");

@@ -252,7 +252,7 @@ fn network(dir: &Path) {
     std::fs::write(dir.join("10-pods.conflist"), config.to_string()).unwrap();
 }
 
-fn runtime(dir: &Path) -> ContainerdConfig {
+pub(crate) fn runtime(dir: &Path) -> ContainerdConfig {
     ContainerdConfig {
         root: dir.join("root"),
         state: dir.join("state"),

@@ -272,17 +272,7 @@ async fn containerd(dir: &Path) -> Containerd {
 }
 
 async fn start_containerd(dir: &Path) -> Containerd {
-    let config = ContainerdConfig {
-        root: dir.join(CONTAINERD_ROOT),
-        state: dir.join("state"),
-        socket: dir.join("containerd.sock"),
-        config_file: dir.join("config.toml"),
-        log_file: dir.join("containerd.log"),
-        cni_conf_dir: dir.join("cni"),
-        cni_bin_dir: "/usr/lib/cni".into(),
-        images_dir: dir.join("images"),
-        search_path: "/usr/sbin:/usr/bin:/sbin:/bin".into(),
-    };
+    let config = ContainerdConfig { root: dir.join(CONTAINERD_ROOT), ..crate::kubelet::runtime(dir) };
     Containerd::start(config, &TaskGroup::new()).await.unwrap()
 }
 
