@@ -1,7 +1,6 @@
 //! `data.roadstead_cloud_account_setup`: the values for the trust policy of an organization's role.
 
 use async_trait::async_trait;
-use fleet_model::cloud::CloudAccountSetup;
 
 use crate::diagnostic::Diagnostic;
 use crate::resource::{DataSource, RequestContext, client_diagnostic};
@@ -31,8 +30,7 @@ impl DataSource for CloudAccountSetupDataSource {
 
     async fn read(&self, ctx: &RequestContext, config: &AttributeMap) -> Result<AttributeMap, Diagnostic> {
         let organization = ctx.organization(config)?;
-        let path = format!("/api/v1/organizations/{organization}/cloud-account-setup");
-        let setup = ctx.client().get::<CloudAccountSetup>(&path).await;
+        let setup = ctx.client().cloud_account_setup(&organization).await;
         let setup = setup.map_err(|error| client_diagnostic("read the cloud account's setup", &error))?;
         let principals = setup.principals.into_iter().map(TerraformValue::from).collect();
         Ok(AttributeMap::default()

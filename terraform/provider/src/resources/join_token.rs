@@ -9,6 +9,7 @@ use fleet_model::{ClusterRef, CreateJoinToken, JoinToken};
 use crate::diagnostic::Diagnostic;
 use crate::resource::{ApplyError, RequestContext, Resource, client_diagnostic};
 use crate::resources::cluster::find_cluster;
+use crate::resources::node_pool::cluster_of;
 use crate::resources::{checks, cluster_reference};
 use crate::schema::{Attribute, Schema};
 use crate::value::AttributeMap;
@@ -177,14 +178,6 @@ fn create_request(planned: &AttributeMap) -> CreateJoinToken {
         expires_in_seconds: planned.unsigned("expires_in_seconds"),
         description: planned.text("description").map(str::to_owned),
     }
-}
-
-fn cluster_of(object: &AttributeMap) -> Result<ClusterRef, Diagnostic> {
-    let text = object.text("cluster_id").or_else(|| object.text("cluster")).unwrap_or_default();
-    text.parse().map_err(|_| {
-        Diagnostic::error("Invalid cluster", format!("{text:?} is not a valid cluster name or ID."))
-            .for_attribute("cluster")
-    })
 }
 
 fn to_state(token: &JoinToken, planned: &AttributeMap) -> AttributeMap {

@@ -405,7 +405,7 @@ fn size_of(planned: &AttributeMap) -> Result<Option<u32>, Diagnostic> {
 }
 
 /// Returns the cluster reference. The ID is preferred once it is known, because names can change.
-fn cluster_of(object: &AttributeMap) -> Result<ClusterRef, Diagnostic> {
+pub(super) fn cluster_of(object: &AttributeMap) -> Result<ClusterRef, Diagnostic> {
     let text = object.text("cluster_id").or_else(|| object.text("cluster")).unwrap_or_default();
     text.parse().map_err(|_| {
         Diagnostic::error("Invalid cluster", format!("{text:?} is not a valid cluster name or ID."))

@@ -6,7 +6,7 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, anyhow};
-use base_files::{ensure_private_dir, write_private};
+use base_files::{ensure_private_dir, remove_if_present, write_private};
 use serde::Serialize;
 
 use super::connect;
@@ -83,7 +83,7 @@ pub(super) fn make_current(login: &StoredLogin) -> Result<()> {
         write(&other_path(&path, &name_of(&previous)), &previous)?;
     }
     write(&path, login)?;
-    remove_file(&other_path(&path, &name))
+    remove_if_present(&other_path(&path, &name))
 }
 
 /// Sets or clears the default cluster of a context, which need not be the current one.
@@ -97,21 +97,14 @@ pub(super) fn set_cluster(name: &str, cluster: Option<DefaultCluster>) -> Result
 /// Deletes a context. If it was the current one, none is current afterward.
 pub(super) fn remove(name: &str) -> Result<()> {
     let path = current_path()?;
-    remove_file(&other_path(&path, name))?;
-    if super::login::current_context().as_deref() == Some(name) { remove_file(&path) } else { Ok(()) }
+    remove_if_present(&other_path(&path, name))?;
+    if super::login::current_context().as_deref() == Some(name) { remove_if_present(&path) } else { Ok(()) }
 }
 
 fn write(path: &Path, login: &StoredLogin) -> Result<()> {
     ensure_private_dir(path.parent().unwrap_or(Path::new(".")))?;
     write_private(path, &serde_json::to_vec_pretty(login)?)?;
     Ok(())
-}
-
-fn remove_file(path: &Path) -> Result<()> {
-    match std::fs::remove_file(path) {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
-        removed => removed.with_context(|| format!("failed to remove {}", path.display())),
-    }
 }
 
 /// Runs `roadstead context`.
