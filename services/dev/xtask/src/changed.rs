@@ -24,7 +24,7 @@ const READERS: &[(&str, &[&str])] = &[
 
 const TERRAFORM: &str = "terraform-provider-roadstead";
 
-/// The packages whose tests check the links and commands in Markdown files.
+/// The packages whose tests check the paths and commands in Markdown files.
 const DOCUMENTATION_READERS: [&str; 2] = ["roadstead", "xtask"];
 
 /// A change to one of these files can affect every test.

@@ -12,7 +12,8 @@ use crate::stages::FailedStages;
 use crate::{features, layers, tools};
 
 /// Packages from conda-forge. They are pinned, because another version may format differently or have other rules.
-const LINTERS: &str = "biome=2.4.10 cargo-deny=0.19.0 go-shfmt=3.13.1 ruff=0.16.9 shellcheck=0.11.0";
+const LINTERS: &str =
+    "biome=2.4.10 cargo-deny=0.19.0 go-shfmt=3.13.1 lychee=0.23.0 ruff=0.16.9 shellcheck=0.11.0";
 
 /// Runs all checks. The cheap ones come first, so that their failures are visible early.
 pub fn check(root: &Path, target: &Path) -> Result<()> {
@@ -32,6 +33,7 @@ pub fn check(root: &Path, target: &Path) -> Result<()> {
         let scripts = output(tool("shfmt")?.args(["--find", "."]))?;
         run(tool("shellcheck")?.args(scripts.lines()))
     });
+    stages.run("lychee", || run(tool("lychee")?.arg(".")));
     stages.run("rustfmt", || run(cargo().args(["fmt", "--all", "--", "--check"])));
     stages.run("clippy", || {
         run(cargo().args(["clippy", "--workspace", "--all-targets", "--keep-going", "--", "-Dwarnings"]))

@@ -10,7 +10,7 @@ mod command;
 mod console;
 mod dist;
 #[cfg(test)]
-mod doc_links;
+mod doc_paths;
 #[cfg(test)]
 mod durable_renames;
 #[cfg(test)]
