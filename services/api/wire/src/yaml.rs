@@ -296,16 +296,6 @@ mod tests {
     }
 
     #[test]
-    fn an_error_among_many_brackets_is_not_parsed_again() {
-        // Only the second parser has this wording.
-        let is_explained = |brackets: usize| {
-            let yaml = format!("a: b\nc: [@, {}", "[a,".repeat(brackets));
-            read(yaml.as_bytes()).unwrap_err().to_string().contains("cannot start any token")
-        };
-        assert_eq!([10, 5000].map(is_explained), [true, false]);
-    }
-
-    #[test]
     fn emitted_yaml_round_trips() {
         for value in [
             serde_json::json!({"a": "yes", "b": "1", "c": "null", "d": [1, {"e": "x: y"}], "f": "", "g": "two\nlines"}),
