@@ -165,8 +165,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> ClientStream for S {}
 
 type RequestHandler = Box<dyn Fn(Request) -> BoxFuture<'static, Response> + Send>;
 
-/// This function is neither generic nor `async`, so that hyper is compiled once and in this crate. Otherwise the cell,
-/// which is optimized for size, would have a copy for each type of stream.
+/// This function is neither generic nor `async`, so that hyper is compiled once and in this crate. Otherwise the cell
+/// would have a copy for each type of stream.
 fn serve_boxed(
     tenant: ClusterId,
     stream: Box<dyn ClientStream>,
