@@ -242,8 +242,9 @@ fn roles_are_set_up_and_run_as_services() -> Result<()> {
 
     // The fleet's settings still name the backup directory, but only the cell's file can allow it.
     let config = dir.path().join("cell.yaml");
-    let text = fs::read_to_string(&config)?;
-    fs::write(&config, text.split_once("allowPaths:").context(text.clone())?.0)?;
+    let mut settings: serde_json::Map<_, _> = base_yaml::from_slice(&fs::read(&config)?)?;
+    settings.remove("allowPaths").context("the join has not allowed the directory")?;
+    fs::write(&config, base_yaml::to_string(&settings)?)?;
     let _cell = machine.start("cell")?;
     let gateway = machine.start("gateway")?;
     kubectl.wait_for_output("get configmap kept -o name", "configmap/kept", TIMEOUT)?;
