@@ -16,6 +16,8 @@ use reqwest::{Method, Response};
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
+use crate::faults::revision;
+
 const TIMEOUT: Duration = Duration::from_secs(120);
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
@@ -328,10 +330,6 @@ fn logged(fleet: &TestFleet, fragments: &[&str]) -> Result<usize> {
         count += log.lines().filter(|line| fragments.iter().all(|word| line.contains(word))).count();
     }
     Ok(count)
-}
-
-fn revision(object: &Value) -> Result<u64> {
-    Ok(object["metadata"]["resourceVersion"].as_str().with_context(|| object.to_string())?.parse()?)
 }
 
 async fn wait_for_text(watch: &mut Response, text: &str) -> Result<()> {

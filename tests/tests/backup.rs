@@ -16,6 +16,8 @@ use nix::unistd::Pid;
 use reqwest::Method;
 use serde_json::{Value, json};
 
+use crate::faults::revision;
+
 const LONG_TIMEOUT: Duration = Duration::from_secs(90);
 const WAIT: Wait = Wait::up_to(LONG_TIMEOUT);
 const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
@@ -549,8 +551,4 @@ fn backup_dir(fleet: &TestFleet, name: &str) -> Result<PathBuf> {
 
 fn named(name: &str) -> Value {
     json!({"metadata": {"name": name}})
-}
-
-fn revision(object: &Value) -> Result<u64> {
-    Ok(object["metadata"]["resourceVersion"].as_str().context("no resourceVersion")?.parse()?)
 }

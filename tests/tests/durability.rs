@@ -13,7 +13,9 @@ use futures::stream::{self, StreamExt};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use reqwest::Method;
-use serde_json::{Value, json};
+use serde_json::json;
+
+use crate::faults::revision;
 
 /// The kills are spread over this time after the first request.
 const MAX_KILL_DELAY: Duration = Duration::from_millis(350);
@@ -130,8 +132,4 @@ fn a_deleted_object_stays_deleted_and_revisions_only_grow() -> Result<()> {
         ensure!(revision(&next)? > revision(&created)? + 1, "{next} after {created}");
         Ok(())
     })
-}
-
-fn revision(object: &Value) -> Result<u64> {
-    Ok(object["metadata"]["resourceVersion"].as_str().context("no resourceVersion")?.parse()?)
 }

@@ -2,7 +2,7 @@
 //!
 //! Each pair is a scenario with a name such as `delete-wake`.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use base_poll::Wait;
@@ -136,23 +136,17 @@ async fn issue(client: &ManagerClient, id: &str, action: &str, suffix: &str) -> 
 
 /// Waits until none of the cluster's operations is running, and returns them.
 async fn settle(client: &ManagerClient, id: &str) -> Result<Vec<Value>> {
-    let deadline = Instant::now() + SETTLE_TIMEOUT;
     let list = async |filter: &str| -> Result<Vec<Value>> {
         let mut operations: Vec<Value> =
             client.all_pages(&format!("{ORG}/operations?limit=500{filter}")).await?;
         operations.retain(|operation| operation["cluster"] == id);
         Ok(operations)
     };
-    loop {
+    let read = async || {
         // Poll the short list, because the full one grows to hundreds of operations.
-        let mut operations = list("&state=running").await?;
-        if operations.is_empty() {
-            operations = list("").await?;
-        }
-        if operations.iter().all(|operation| operation["state"] != "running") {
-            return Ok(operations);
-        }
-        ensure!(Instant::now() < deadline, "an operation does not end: {operations:?}");
-        tokio::time::sleep(Duration::from_millis(200)).await;
-    }
+        let running = list("&state=running").await?;
+        if running.is_empty() { list("").await } else { Ok(running) }
+    };
+    let have_ended = |all: &Vec<Value>| all.iter().all(|operation| operation["state"] != "running");
+    Wait::up_to(SETTLE_TIMEOUT).every_ms(200).until("the operations end", read, have_ended).await
 }

@@ -8,11 +8,12 @@ use base_handover::preamble::{CLOSE, cluster_line};
 use base_handover::probe::{ProbeRequest, ProbeResponse};
 use base_handover::proxy_protocol;
 use base_ids::ClusterId;
+use base_poll::Wait;
 use fleet_model::AddressRange;
 use fleet_model::probes::PROBE_HEADER;
 use fleet_model::status::CellStats;
 use fleet_model::usage::ClusterUsage;
-use fleet_rpc::{AssignClusterRequest, Assignment, GetUsageRequest, IssueTokenRequest};
+use fleet_rpc::{Assignment, GetUsageRequest, IssueTokenRequest};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
@@ -48,19 +49,13 @@ impl TestCluster {
     async fn assign_spec(&self, generation: i64, hibernated: Option<String>, spec_json: String) -> String {
         let assignment = Assignment {
             spec_json,
-            cluster_id: self.id.to_string(),
-            name: "web".to_owned(),
-            organization: "acme".to_owned(),
-            kubernetes_version: fleet_model::DEFAULT_VERSION.to_owned(),
-            server_name: fleet_model::server_name(&self.id),
             gateway_addresses: vec!["127.0.0.1:6443".to_owned()],
             founding: generation == 1,
             generation,
             hibernated,
             ..crate::empty_assignment()
         };
-        let request = AssignClusterRequest { assignment: Some(assignment) };
-        self.fixture.manager().assign_cluster(request).await.unwrap().into_inner().ca_pem
+        self.fixture.assign(self.id, assignment).await
     }
 
     /// Returns a token for a user without roles. This wakes the cluster.
@@ -132,18 +127,13 @@ impl TestCluster {
 
     async fn wait_for_server_in_cluster_info(&self, domain: &str, port: u16) {
         let expected = format!("server: https://{}.{domain}:{port}", self.id.dns_label());
-        let published = async {
-            loop {
-                let mut stream = self.connect(&[], domain).await.unwrap();
-                let request = format!("GET {CLUSTER_INFO} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n");
-                stream.write_all(request.as_bytes()).await.unwrap();
-                if read_until_closed(&mut stream).await.contains(&expected) {
-                    return;
-                }
-                tokio::time::sleep(Duration::from_millis(20)).await;
-            }
+        let is_published = async || {
+            let mut stream = self.connect(&[], domain).await.unwrap();
+            let request = format!("GET {CLUSTER_INFO} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n");
+            stream.write_all(request.as_bytes()).await.unwrap();
+            read_until_closed(&mut stream).await.contains(&expected)
         };
-        tokio::time::timeout(TEST_TIMEOUT, published).await.expect(&expected);
+        Wait::up_to(TEST_TIMEOUT).every_ms(20).assert(&expected, is_published).await;
     }
 }
 
@@ -261,23 +251,16 @@ async fn cell_without_memory_refuses_wakes_and_lowers_limits() {
     });
     let cluster = TestCluster::start_in(fixture.await).await;
     let token = cluster.issue_token().await;
-    let hibernated = async {
-        while !cluster.is_hibernated().await {
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
-    };
-    tokio::time::timeout(2 * TEST_TIMEOUT, hibernated).await.expect("the cluster hibernates");
+    let is_hibernated = async || cluster.is_hibernated().await;
+    Wait::up_to(2 * TEST_TIMEOUT).every_ms(100).assert("the cluster hibernates", is_hibernated).await;
     let refused = cluster.post_review(&token, "{}").await;
     assert!(refused.contains("too little memory to wake the cluster"), "{refused}");
 
     // The manager can still wake the cluster. This body needs about a quarter of the default budget.
     let body = serde_json::json!({"items": vec![serde_json::json!({"a": 0}); 60_000]}).to_string();
-    let limited = async {
-        while !cluster.post_review(&cluster.issue_token().await, &body).await.contains("into the 64 MiB") {
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
-    };
-    tokio::time::timeout(TEST_TIMEOUT, limited).await.expect("the cluster's limit is lowered");
+    let is_limited =
+        async || cluster.post_review(&cluster.issue_token().await, &body).await.contains("into the 64 MiB");
+    Wait::up_to(TEST_TIMEOUT).every_ms(100).assert("the cluster's limit is lowered", is_limited).await;
     cluster.fixture.stop().await;
 }
 

@@ -115,6 +115,14 @@ impl BackupFleet {
         self.start_with_link(id, parent_dir, link).await
     }
 
+    /// Enables backups, and starts the cluster on one new cell.
+    async fn start_with_backups(&self, parent_dir: &Path) -> RunningCell {
+        self.enable_backups(self.s3.url());
+        let cell = self.start_cell(CellId::generate(), parent_dir).await;
+        cell.assign(self.assignment(std::slice::from_ref(&cell))).await.unwrap();
+        cell
+    }
+
     /// Starts a dedicated cell. It gets the bucket's credentials unless it is relayed.
     async fn start_dedicated_cell(&self, id: CellId, parent_dir: &Path) -> RunningCell {
         let mut link =
@@ -428,15 +436,13 @@ async fn backups_follow_the_settings_and_an_outage_blocks_nothing() {
 async fn a_store_that_ignores_conditions_gets_no_backup() {
     let fleet = BackupFleet::new(S3Server::start_ignoring("If-Match").unwrap());
     let dir = tempfile::tempdir().unwrap();
-    fleet.enable_backups(fleet.s3.url());
-    let cells = [fleet.start_cell(CellId::generate(), dir.path()).await];
-    cells[0].assign(fleet.assignment(&cells)).await.unwrap();
+    let cell = fleet.start_with_backups(dir.path()).await;
     let is_refusal =
         |status: &Status| status.message() == "the backup store does not support conditional writes";
-    eventually("the refusal", async || fleet.verify(&cells[0]).await.err().filter(is_refusal)).await;
+    eventually("the refusal", async || fleet.verify(&cell).await.err().filter(is_refusal)).await;
     let prefix = format!("PUT /backups/fleet/{}", fleet.cluster);
     assert!(!fleet.s3.requests().iter().any(|request| request.starts_with(&prefix)));
-    join_all(cells.map(RunningCell::stop)).await;
+    cell.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -444,27 +450,24 @@ async fn a_store_that_ignores_conditions_gets_no_backup() {
 async fn a_fork_is_filled_only_once() {
     let mut fleet = BackupFleet::new(start_s3());
     let dir = tempfile::tempdir().unwrap();
-    fleet.enable_backups(fleet.s3.url());
-    let cells = [fleet.start_cell(CellId::generate(), dir.path()).await];
-    let cell = &cells[0];
-    cell.assign(fleet.assignment(&cells)).await.unwrap();
-    let inherited = create(&cell.api(&fleet.kubeconfig(cell).await), "inherited").await;
-    fleet.wait_for_backup(cell, revision(&inherited)).await;
+    let cell = fleet.start_with_backups(dir.path()).await;
+    let inherited = create(&cell.api(&fleet.kubeconfig(&cell).await), "inherited").await;
+    fleet.wait_for_backup(&cell, revision(&inherited)).await;
     let fork = Action::ForkOf(std::mem::replace(&mut fleet.cluster, ClusterId::generate()).to_string());
-    cell.assign(fleet.assignment(&cells)).await.unwrap();
+    cell.assign(fleet.assignment(std::slice::from_ref(&cell))).await.unwrap();
     let restore = async |request_id: &str, action: Action| {
-        eventually(request_id, async || fleet.restore(cell, request_id, action.clone()).await.ok()).await;
+        eventually(request_id, async || fleet.restore(&cell, request_id, action.clone()).await.ok()).await;
     };
     restore("fork", fork.clone()).await;
     // This replaces the record of the fork's request.
     restore("later", Action::InPlace(RestoreInPlace::default())).await;
-    let api = cell.api(&fleet.kubeconfig(cell).await);
+    let api = cell.api(&fleet.kubeconfig(&cell).await);
     create(&api, "own").await;
     restore("fork", fork).await;
     for name in ["inherited", "own"] {
         api.get(&format!("{CONFIG_MAPS}/{name}")).await.unwrap();
     }
-    join_all(cells.map(RunningCell::stop)).await;
+    cell.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -472,11 +475,8 @@ async fn a_fork_is_filled_only_once() {
 async fn deleting_or_purging_a_cluster_cancels_its_restore() {
     let fleet = BackupFleet::new(start_s3());
     let dir = tempfile::tempdir().unwrap();
-    fleet.enable_backups(fleet.s3.url());
-    let cells = [fleet.start_cell(CellId::generate(), dir.path()).await];
-    let cell = &cells[0];
-    cell.assign(fleet.assignment(&cells)).await.unwrap();
-    eventually("the backup", async || fleet.verify(cell).await.ok()).await;
+    let cell = fleet.start_with_backups(dir.path()).await;
+    eventually("the backup", async || fleet.verify(&cell).await.ok()).await;
 
     // Without the cancellation, the restore would fail after its requests have timed out, with another code.
     fleet.s3.pause().unwrap();
@@ -502,12 +502,12 @@ async fn deleting_or_purging_a_cluster_cancels_its_restore() {
             }
         };
 
-        let restore = fleet.restore(cell, "slow", Action::InPlace(RestoreInPlace::default()));
+        let restore = fleet.restore(&cell, "slow", Action::InPlace(RestoreInPlace::default()));
         let (restored, deleted) = tokio::join!(restore, delete);
         deleted.unwrap();
         assert_eq!(restored.unwrap_err().code(), Code::Unavailable, "purged: {is_purged}");
     }
-    join_all(cells.map(RunningCell::stop)).await;
+    cell.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -515,34 +515,31 @@ async fn deleting_or_purging_a_cluster_cancels_its_restore() {
 async fn a_full_bucket_refuses_restores_and_blocks_nothing_else() {
     let fleet = BackupFleet::new(start_s3());
     let dir = tempfile::tempdir().unwrap();
-    fleet.enable_backups(fleet.s3.url());
-    let cells = [fleet.start_cell(CellId::generate(), dir.path()).await];
-    let cell = &cells[0];
-    cell.assign(fleet.assignment(&cells)).await.unwrap();
-    let api = cell.api(&fleet.kubeconfig(cell).await);
-    fleet.wait_for_backup(cell, revision(&create(&api, "first").await)).await;
+    let cell = fleet.start_with_backups(dir.path()).await;
+    let api = cell.api(&fleet.kubeconfig(&cell).await);
+    fleet.wait_for_backup(&cell, revision(&create(&api, "first").await)).await;
     for (name, error) in
         [("quota", "QuotaExceeded 403 Forbidden"), ("disk", "XMinioStorageFull 507 Insufficient Storage")]
     {
         fleet.s3.set_put_error(Some(error)).unwrap();
         let object = create(&api, name).await;
         let refusal =
-            fleet.restore(cell, name, Action::InPlace(RestoreInPlace::default())).await.unwrap_err();
+            fleet.restore(&cell, name, Action::InPlace(RestoreInPlace::default())).await.unwrap_err();
         assert_eq!(
             (refusal.code(), refusal.message()),
             (Code::Aborted, "the backup store is full; the operator must free up space or raise its quota")
         );
         assert_eq!(api.get(&format!("{CONFIG_MAPS}/{name}")).await.unwrap(), object);
-        assert!(!fleet.windows(cell).await.unwrap().is_empty(), "the older points are still listed");
+        assert!(!fleet.windows(&cell).await.unwrap().is_empty(), "the older points are still listed");
         fleet.s3.set_put_error(None).unwrap();
-        fleet.wait_for_backup(cell, revision(&object)).await;
+        fleet.wait_for_backup(&cell, revision(&object)).await;
     }
 
     // A purge frees space without writing.
     fleet.s3.set_put_error(Some("QuotaExceeded 403 Forbidden")).unwrap();
     let request = DestroyBackupRequest { cluster_id: fleet.cluster.to_string() };
     assert!(cell.rpc.clone().destroy_backup(request).await.unwrap().into_inner().destroyed);
-    join_all(cells.map(RunningCell::stop)).await;
+    cell.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

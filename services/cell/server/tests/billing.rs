@@ -3,7 +3,7 @@
 use base_ids::ClusterId;
 use fleet_model::ClusterQuery;
 use fleet_model::billing::{MeteringQuery, MeteringReport};
-use fleet_rpc::{AssignClusterRequest, Assignment, IssueTokenRequest, QueryClusterRequest};
+use fleet_rpc::{Assignment, IssueTokenRequest, QueryClusterRequest};
 use serde_json::json;
 
 use crate::start_cell;
@@ -14,17 +14,7 @@ async fn a_tenants_own_storage_is_not_metered() {
     let id = ClusterId::generate();
     let mut manager = fixture.manager();
     let server_name = fleet_model::server_name(&id);
-    let assignment = Assignment {
-        cluster_id: id.to_string(),
-        name: "web".to_owned(),
-        organization: "acme".to_owned(),
-        kubernetes_version: fleet_model::DEFAULT_VERSION.to_owned(),
-        server_name: server_name.clone(),
-        generation: 1,
-        founding: true,
-        ..crate::empty_assignment()
-    };
-    manager.assign_cluster(AssignClusterRequest { assignment: Some(assignment) }).await.unwrap();
+    fixture.assign(id, Assignment { generation: 1, founding: true, ..crate::empty_assignment() }).await;
     let request = IssueTokenRequest {
         cluster_id: id.to_string(),
         user: "admin".to_owned(),

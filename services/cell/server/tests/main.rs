@@ -14,6 +14,7 @@ use base_ids::{CellId, ClusterId, FleetMemberId};
 use base_mtls::TlsIdentity;
 use base_net::pki::Ca;
 use base_net::tasks::TaskGroup;
+use base_poll::Wait;
 use cell_server::{Cell, CellConfig};
 use fleet_member::FleetLink;
 use fleet_model::fleet::{EnrolledProvider, FleetRole, FleetSettings};
@@ -95,6 +96,17 @@ fn identity(ca: &Ca, role: FleetRole, id: CellId) -> TlsIdentity {
     fleet_pki::test_identity(ca, role, member_id(id)).unwrap()
 }
 
+fn cell_subject(id: CellId) -> MemberSubject {
+    MemberSubject {
+        id: member_id(id),
+        role: FleetRole::Cell,
+        name: "a".parse().unwrap(),
+        zone: "a".into(),
+        dedicated: false,
+        shard: Default::default(),
+    }
+}
+
 impl TestCell {
     fn channel(&self, identity: &TlsIdentity) -> Channel {
         let server_name = fleet_pki::server_name(FleetRole::Cell, member_id(self.id));
@@ -107,6 +119,20 @@ impl TestCell {
 
     fn manager(&self) -> CellClient<Channel> {
         CellClient::new(self.channel(&identity(&self.ca, FleetRole::Manager, CellId::generate())))
+    }
+
+    /// Assigns a cluster to the cell, and returns the cluster's CA certificate.
+    async fn assign(&self, id: ClusterId, fields: fleet_rpc::Assignment) -> String {
+        let assignment = fleet_rpc::Assignment {
+            cluster_id: id.to_string(),
+            name: "web".to_owned(),
+            organization: "acme".to_owned(),
+            kubernetes_version: fleet_model::DEFAULT_VERSION.to_owned(),
+            server_name: fleet_model::server_name(&id),
+            ..fields
+        };
+        let request = fleet_rpc::AssignClusterRequest { assignment: Some(assignment) };
+        self.manager().assign_cluster(request).await.unwrap().into_inner().ca_pem
     }
 
     async fn stop(self) {
@@ -163,14 +189,7 @@ async fn peer_certificate_must_match_announced_cell_id() {
 
     // A certificate from another CA fails the handshake.
     let foreign_ca = Ca::generate("another fleet").unwrap();
-    let subject = MemberSubject {
-        id: member_id(other),
-        role: FleetRole::Cell,
-        name: "a".parse().unwrap(),
-        zone: "a".into(),
-        dedicated: false,
-        shard: Default::default(),
-    };
+    let subject = cell_subject(other);
     let foreign = TlsIdentity::new(fixture.ca.cert_pem(), &foreign_ca.issue(&subject.profile()).unwrap());
     let mut client = PeerClient::new(fixture.channel(&foreign.unwrap()));
     assert!(first_response(&mut client, hello(&other.to_string())).await.is_err());
@@ -204,15 +223,11 @@ async fn running_cell_follows_enrolled_providers() {
     let provider = EnrolledProvider { id: FleetMemberId::generate(), name: "aws".parse().unwrap(), address };
     for (providers, expected) in [(vec![provider], vec!["aws"]), (Vec::new(), Vec::new())] {
         fixture.settings.send_modify(|settings| settings.providers = providers);
-        let reported = async {
-            loop {
-                let report = manager.report(fleet_rpc::ReportRequest::default()).await.unwrap().into_inner();
-                if report.providers.iter().map(|provider| &provider.name).eq(&expected) {
-                    break;
-                }
-            }
+        let is_reported = async || {
+            let report = manager.report(fleet_rpc::ReportRequest::default()).await.unwrap().into_inner();
+            report.providers.iter().map(|provider| &provider.name).eq(&expected)
         };
-        tokio::time::timeout(Duration::from_secs(30), reported).await.expect("the cell reports the change");
+        Wait::up_to(Duration::from_secs(30)).assert("the cell reports the change", is_reported).await;
     }
     fixture.stop().await;
 }

@@ -7,19 +7,17 @@ use base_ids::{CellId, ClusterId};
 use base_mtls::TlsIdentity;
 use fleet_model::fleet::FleetRole;
 use fleet_pki::MemberSubject;
-use fleet_rpc::cell_client::CellClient;
 use fleet_rpc::peer_client::PeerClient;
 use fleet_rpc::replica::Role;
 use fleet_rpc::{
-    AssignClusterRequest, Assignment, ClusterFault, DrainClusterRequest, ListJoinTokensRequest, Replica,
-    ReportFaultRequest, WatchHealthRequest,
+    Assignment, ClusterFault, DrainClusterRequest, ListJoinTokensRequest, Replica, ReportFaultRequest,
+    WatchHealthRequest,
 };
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tonic::Code;
-use tonic::transport::Channel;
 
-use crate::{TestCell, identity, member_id, start_cell};
+use crate::{TestCell, cell_subject, identity, start_cell};
 
 /// A cell with one cluster.
 struct TestCluster {
@@ -36,27 +34,21 @@ impl TestCluster {
         cluster
     }
 
-    fn manager(&self) -> CellClient<Channel> {
-        CellClient::new(self.fixture.channel(&identity(
-            &self.fixture.ca,
-            FleetRole::Manager,
-            CellId::generate(),
-        )))
-    }
-
     /// Returns the CA certificate of the cluster.
     async fn assign(&self, generation: i64, fields: Assignment) -> String {
-        let assignment = Assignment {
-            cluster_id: self.id.to_string(),
-            name: "web".to_owned(),
-            organization: "acme".to_owned(),
-            kubernetes_version: fleet_model::DEFAULT_VERSION.to_owned(),
-            server_name: fleet_model::server_name(&self.id),
-            generation,
-            ..fields
+        self.fixture.assign(self.id, Assignment { generation, ..fields }).await
+    }
+
+    /// Returns an assignment in which `peer` joins this cell.
+    fn joined_by(&self, peer: CellId) -> Assignment {
+        let replica = |cell: CellId, role: Role| Replica {
+            cell_id: cell.to_string(),
+            cell_address: "127.0.0.1:1".to_owned(),
+            role: role.into(),
+            ..Replica::default()
         };
-        let request = AssignClusterRequest { assignment: Some(assignment) };
-        self.manager().assign_cluster(request).await.unwrap().into_inner().ca_pem
+        let replicas = vec![replica(self.fixture.id, Role::Member), replica(peer, Role::Joining)];
+        Assignment { replicas, ..crate::empty_assignment() }
     }
 
     /// Sends a request with an invalid token, and tells from the response how the cell treats the cluster.
@@ -84,7 +76,8 @@ impl TestCluster {
     }
 
     async fn reported_fault(&self) -> Option<ClusterFault> {
-        let mut health = self.manager().watch_health(WatchHealthRequest {}).await.unwrap().into_inner();
+        let mut manager = self.fixture.manager();
+        let mut health = manager.watch_health(WatchHealthRequest {}).await.unwrap().into_inner();
         health.message().await.unwrap().unwrap().replicas.pop()?.fault
     }
 }
@@ -109,12 +102,11 @@ async fn assignment_starts_and_ends_a_quarantine_in_every_state() {
 
     let cluster_id = cluster.id.to_string();
     let list = ListJoinTokensRequest { cluster_id: cluster_id.clone() };
-    assert_eq!(cluster.manager().list_join_tokens(list).await.unwrap_err().code(), Code::Unavailable);
+    let mut manager = cluster.fixture.manager();
+    assert_eq!(manager.list_join_tokens(list).await.unwrap_err().code(), Code::Unavailable);
     let drain = DrainClusterRequest { cluster_id, generation: 0 };
     let drained = async {
-        while !cluster.manager().drain_cluster(drain.clone()).await.is_ok_and(|done| done.get_ref().left == 0)
-        {
-        }
+        while !manager.drain_cluster(drain.clone()).await.is_ok_and(|done| done.get_ref().left == 0) {}
     };
     tokio::time::timeout(Duration::from_secs(60), drained)
         .await
@@ -127,14 +119,7 @@ async fn only_a_shared_replica_can_report_a_fault_and_a_release_forgets_it() {
     let cluster = TestCluster::start().await;
     let fixture = &cluster.fixture;
     let peer = CellId::generate();
-    let replica = |cell: CellId, role: Role| Replica {
-        cell_id: cell.to_string(),
-        cell_address: "127.0.0.1:1".to_owned(),
-        role: role.into(),
-        ..Replica::default()
-    };
-    let replicas = vec![replica(fixture.id, Role::Member), replica(peer, Role::Joining)];
-    let assignment = Assignment { replicas, ..crate::empty_assignment() };
+    let assignment = cluster.joined_by(peer);
     cluster.assign(2, assignment.clone()).await;
 
     let fault = ClusterFault { cause: 1, activity: "GET /api".to_owned(), unix_ms: 5, generation: 2 };
@@ -144,14 +129,7 @@ async fn only_a_shared_replica_can_report_a_fault_and_a_release_forgets_it() {
         let outcome = PeerClient::new(fixture.channel(caller)).report_fault(request).await;
         outcome.map_or_else(|status| status.code(), |_| Code::Ok)
     };
-    let subject = MemberSubject {
-        id: member_id(peer),
-        role: FleetRole::Cell,
-        name: "a".parse().unwrap(),
-        zone: "a".into(),
-        dedicated: true,
-        shard: Default::default(),
-    };
+    let subject = MemberSubject { dedicated: true, ..cell_subject(peer) };
     let dedicated = TlsIdentity::new(fixture.ca.cert_pem(), &fixture.ca.issue(&subject.profile()).unwrap());
     for (case, caller) in [
         ("a cell without a replica", identity(&fixture.ca, FleetRole::Cell, CellId::generate())),
@@ -181,14 +159,7 @@ async fn a_cell_of_another_shard_is_served_only_while_it_shares_a_cluster() {
     let cluster = TestCluster::start().await;
     let fixture = &cluster.fixture;
     let peer = CellId::generate();
-    let subject = MemberSubject {
-        id: member_id(peer),
-        role: FleetRole::Cell,
-        name: "a".parse().unwrap(),
-        zone: "a".into(),
-        dedicated: false,
-        shard: "other".parse().unwrap(),
-    };
+    let subject = MemberSubject { shard: "other".parse().unwrap(), ..cell_subject(peer) };
     let foreign =
         TlsIdentity::new(fixture.ca.cert_pem(), &fixture.ca.issue(&subject.profile()).unwrap()).unwrap();
     let refusals = async || {
@@ -200,14 +171,7 @@ async fn a_cell_of_another_shard_is_served_only_while_it_shares_a_cluster() {
     let refused = (Some(Code::PermissionDenied), Some(Code::PermissionDenied));
     assert_eq!(refusals().await, refused);
 
-    let replica = |cell: CellId, role: Role| Replica {
-        cell_id: cell.to_string(),
-        cell_address: "127.0.0.1:1".to_owned(),
-        role: role.into(),
-        ..Replica::default()
-    };
-    let replicas = vec![replica(fixture.id, Role::Member), replica(peer, Role::Joining)];
-    cluster.assign(2, Assignment { replicas, ..crate::empty_assignment() }).await;
+    cluster.assign(2, cluster.joined_by(peer)).await;
     assert_eq!(refusals().await, (None, None));
     cluster.fixture.stop().await;
 }

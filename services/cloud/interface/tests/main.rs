@@ -8,6 +8,7 @@ use base_ids::{ClusterId, FleetMemberId, OrgId};
 use base_mtls::{TlsIdentity, member_dns_name};
 use base_net::pki::{Ca, CertificateAndKey, CertificateProfile, YEAR};
 use base_net::tasks::TaskGroup;
+use base_poll::Wait;
 use cloud_interface::fake::{FakeProvider, ProviderCall};
 use cloud_interface::suite::{self, SuiteHarness};
 use cloud_interface::{
@@ -352,12 +353,8 @@ async fn provider_follows_its_identity_file() {
 
     write_identity(&path, &new);
     let new_cell = RemoteProvider::new(served.address, TLS_NAME, &identity(&new, "cell")).unwrap();
-    let accepted = async {
-        while new_cell.describe().await.is_err() {
-            tokio::time::sleep(std::time::Duration::from_millis(50)).await;
-        }
-    };
-    tokio::time::timeout(std::time::Duration::from_secs(30), accepted).await.expect("the file is reloaded");
+    let wait = Wait::up_to(std::time::Duration::from_secs(30)).every_ms(50);
+    wait.assert("the file is reloaded", async || new_cell.describe().await.is_ok()).await;
     served.cell.describe().await.unwrap_err();
 }
 
@@ -447,14 +444,8 @@ async fn a_secret_is_stored_encrypted_and_survives_a_restart_and_a_new_key() {
     assert_eq!(restart(&other_path).await, (None, "unsaved".to_owned()));
 
     std::fs::rename(&other_path, &path).unwrap();
-    let rewritten = async {
-        while stored() == with_first_key {
-            tokio::time::sleep(std::time::Duration::from_millis(50)).await;
-        }
-    };
-    tokio::time::timeout(std::time::Duration::from_secs(30), rewritten)
-        .await
-        .expect("the grants are stored again");
+    let wait = Wait::up_to(std::time::Duration::from_secs(30)).every_ms(50);
+    wait.assert("the grants are stored again", async || stored() != with_first_key).await;
     assert!(!stored().contains(SECRET));
     assert_eq!(restart(&path).await, serving);
 }

@@ -390,11 +390,8 @@ async fn a_removed_target_drains_until_its_connections_end() {
     }
 
     drop(connection);
-    let deadline = Instant::now() + TIMEOUT;
-    while !local.ensure_balancer(&desired).await.unwrap().draining_targets.is_empty() {
-        assert!(Instant::now() < deadline, "the target is still draining");
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    let is_drained = async || local.ensure_balancer(&desired).await.unwrap().draining_targets.is_empty();
+    Wait::up_to(TIMEOUT).every_ms(10).assert("the target is drained", is_drained).await;
 }
 
 #[tokio::test]

@@ -7,11 +7,6 @@ use crate::support::{TestCluster, cluster};
 const ADMISSION: &str = "/apis/admissionregistration.k8s.io/v1";
 const DEFAULT: &str = "/api/v1/namespaces/default";
 
-async fn create(cluster: &TestCluster, path: &str, object: Value) {
-    let response = cluster.admin_send("POST", path, object).await;
-    assert_eq!(response.code, 201, "{}", response.text());
-}
-
 /// Returns a cluster with a policy that denies every request for `resource`.
 async fn cluster_that_denies(resource: &str) -> TestCluster {
     let cluster = cluster().await;
@@ -25,7 +20,7 @@ async fn cluster_that_denies(resource: &str) -> TestCluster {
         [("validatingadmissionpolicies", policy), ("validatingadmissionpolicybindings", binding)]
     {
         let object = json!({"metadata": {"name": "deny"}, "spec": spec});
-        create(&cluster, &format!("{ADMISSION}/{plural}"), object).await;
+        cluster.create(&format!("{ADMISSION}/{plural}"), object).await;
     }
     cluster
 }

@@ -25,7 +25,7 @@ async fn start() -> (TestCluster, WardleServer) {
     let wardle = WardleServer::start(pki.front_proxy_ca().cert_pem()).await;
     let node = FakeNodeDialer::new("n1", wardle.server.address);
     let cluster = cluster_with_pki(pki, Some(node), SystemClock::shared()).await;
-    create(&cluster, "/api/v1/namespaces", json!({"metadata": {"name": "wardle"}})).await;
+    cluster.create("/api/v1/namespaces", json!({"metadata": {"name": "wardle"}})).await;
     // Start the availability controller, as the leader does.
     tokio::spawn(tenant_apiserver::keep_availability(cluster.plane.clone(), Term(1)));
     (cluster, wardle)
@@ -34,16 +34,11 @@ async fn start() -> (TestCluster, WardleServer) {
 /// Starts a cluster with an aggregated API server that is registered and available.
 async fn start_available() -> (TestCluster, WardleServer) {
     let (cluster, wardle) = start().await;
-    create(&cluster, SERVICES, wardle.service()).await;
-    create(&cluster, SLICES, wardle.endpoints(true)).await;
-    create(&cluster, API_SERVICES, wardle.api_service()).await;
+    cluster.create(SERVICES, wardle.service()).await;
+    cluster.create(SLICES, wardle.endpoints(true)).await;
+    cluster.create(API_SERVICES, wardle.api_service()).await;
     wait_for_available_condition(&cluster, "True Passed: all checks passed").await;
     (cluster, wardle)
-}
-
-async fn create(cluster: &TestCluster, path: &str, object: Value) {
-    let created = cluster.admin_send("POST", path, object).await;
-    assert_eq!(created.code, 201, "{path}: {}", created.text());
 }
 
 async fn get(cluster: &TestCluster, path: &str, accept: &str) -> TestResponse {
@@ -66,12 +61,12 @@ async fn wait_for_available_condition(cluster: &TestCluster, expected: &str) {
 #[tokio::test]
 async fn api_service_is_available_once_service_and_endpoints_are_ready() {
     let (cluster, wardle) = start().await;
-    create(&cluster, API_SERVICES, wardle.api_service()).await;
+    cluster.create(API_SERVICES, wardle.api_service()).await;
     wait_for_available_condition(&cluster, "False ServiceNotFound: service/api in \"wardle\" is not present")
         .await;
     let mut wrong_port = wardle.service();
     wrong_port["spec"]["ports"][0]["port"] = 80.into();
-    create(&cluster, SERVICES, wrong_port).await;
+    cluster.create(SERVICES, wrong_port).await;
     wait_for_available_condition(
         &cluster,
         "False ServicePortError: service/api in \"wardle\" is not listening on port 7443",
@@ -84,7 +79,7 @@ async fn api_service_is_available_once_service_and_endpoints_are_ready() {
         "False EndpointsNotFound: cannot find endpointslices for service/api in \"wardle\"",
     )
     .await;
-    create(&cluster, SLICES, wardle.endpoints(false)).await;
+    cluster.create(SLICES, wardle.endpoints(false)).await;
     let missing = "False MissingEndpoints: endpointslices for service/api in \"wardle\" have no addresses with port name \"\"";
     wait_for_available_condition(&cluster, missing).await;
 
@@ -270,7 +265,7 @@ async fn webhook_can_target_the_clusters_own_api() {
 
     let maps = "/api/v1/namespaces/default/configmaps";
     // An object without fields has no managed fields and gets none later, so give it some data.
-    create(&cluster, maps, json!({"metadata": {"name": "a"}, "data": {"a": "a"}})).await;
+    cluster.create(maps, json!({"metadata": {"name": "a"}, "data": {"a": "a"}})).await;
 
     let sent_keys = r#"["managedFields", "name", "namespace"]"#;
     let stored_keys =
@@ -282,7 +277,7 @@ async fn webhook_can_target_the_clusters_own_api() {
         ("validating", "?timeout=50s", stored_keys, "timeout=10s"),
     ] {
         let hooks = format!("/apis/admissionregistration.k8s.io/v1/{kind}webhookconfigurations");
-        create(&cluster, &hooks, json!({"metadata": {"name": "own"}, "webhooks": [hook]})).await;
+        cluster.create(&hooks, json!({"metadata": {"name": "own"}, "webhooks": [hook]})).await;
 
         let changed = json!({"metadata": {"name": "a"}, "data": {"a": "b"}});
         let refused = cluster.admin_send("PUT", &format!("{maps}/a{query}"), changed).await;

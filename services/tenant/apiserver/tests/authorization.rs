@@ -119,12 +119,6 @@ fn binding(name: &str, role: &str, subject_kind: &str, subject: &str) -> Value {
         "subjects": [{"apiGroup": "rbac.authorization.k8s.io", "kind": subject_kind, "name": subject}]})
 }
 
-async fn create(cluster: &TestCluster, path: &str, object: Value) -> Value {
-    let created = cluster.admin_send("POST", path, object).await;
-    assert_eq!(created.code, 201, "{path}: {}", created.text());
-    created.json()
-}
-
 async fn create_objects(cluster: &TestCluster) {
     let named = |name: &str| json!({"metadata": {"name": name}});
     let pod = json!({"metadata": {"name": "mounter"}, "spec": {"nodeName": "n1",
@@ -142,13 +136,13 @@ async fn create_objects(cluster: &TestCluster) {
         ("/api/v1/namespaces/default/pods", pod),
         ("/api/v1/namespaces/kube-system/secrets", join_token),
     ] {
-        create(cluster, path, object).await;
+        cluster.create(path, object).await;
     }
     let owner = binding("owner", "cluster-admin", "User", "owner");
-    create(cluster, &format!("{RBAC}/namespaces/default/rolebindings"), owner).await;
+    cluster.create(&format!("{RBAC}/namespaces/default/rolebindings"), owner).await;
     // No controller runs here that would aggregate these rules into the role `view`.
     let viewers = binding("view", "system:aggregate-to-view", "Group", "roadstead:viewers");
-    create(cluster, &format!("{RBAC}/clusterrolebindings"), viewers).await;
+    cluster.create(&format!("{RBAC}/clusterrolebindings"), viewers).await;
 }
 
 async fn callers(cluster: &TestCluster, far: &TestCluster) -> Vec<Caller> {
@@ -157,7 +151,7 @@ async fn callers(cluster: &TestCluster, far: &TestCluster) -> Vec<Caller> {
     };
     let account = async |name: &'static str, cluster: &TestCluster| {
         let path = "/api/v1/namespaces/default/serviceaccounts/default/token";
-        let created = create(cluster, path, json!({"spec": {}})).await;
+        let created = cluster.create(path, json!({"spec": {}})).await;
         Caller::token(name, created["status"]["token"].as_str().unwrap())
     };
 

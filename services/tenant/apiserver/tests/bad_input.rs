@@ -10,10 +10,7 @@ const CONFIGMAPS: &str = "/api/v1/namespaces/default/configmaps";
 #[tokio::test]
 async fn invalid_requests_return_the_expected_status() {
     let cluster = cluster().await;
-    let created = cluster
-        .admin_send("POST", CONFIGMAPS, json!({"metadata": {"name": "here"}, "data": {"a": "1"}}))
-        .await;
-    assert_eq!(created.code, 201, "{}", created.text());
+    cluster.create(CONFIGMAPS, json!({"metadata": {"name": "here"}, "data": {"a": "1"}})).await;
     let stale = json!({"metadata": {"name": "here", "resourceVersion": "1"}, "data": {"a": "2"}}).to_string();
     let big = format!(
         "{{\"metadata\":{{\"name\":\"big\"}},\"data\":{{\"x\":\"{}\"}}}}",

@@ -61,8 +61,7 @@ async fn custom_resources_are_served_in_every_format() {
     assert_eq!((before.code, before.text().as_str()), (404, "404 page not found\n"));
 
     create_established_crd(&cluster).await;
-    let created = cluster.admin_send("POST", WIDGETS, widget("a")).await;
-    assert_eq!(created.code, 201, "{}", created.text());
+    cluster.create(WIDGETS, widget("a")).await;
 
     let admin = cluster.admin();
     let widget_path = &format!("{WIDGETS}/a");
@@ -146,8 +145,7 @@ async fn body_validation_matches_upstream() {
     };
     let json_type = "application/json";
     let merge = "application/merge-patch+json";
-    let created = cluster.admin_send("POST", WIDGETS, widget("there")).await;
-    assert_eq!(created.code, 201);
+    cluster.create(WIDGETS, widget("there")).await;
 
     for (method, path, kind, body, code, message) in [
         (
@@ -380,8 +378,7 @@ async fn discovery_and_openapi_list_a_limited_number_of_versions() {
     for group in ["a.example.com", "b.example.com", "c.example.com"] {
         let definition = json!({"metadata": {"name": format!("widgets.{group}")},
             "spec": {"group": group, "scope": "Cluster", "names": names, "versions": versions}});
-        let created = cluster.admin_send("POST", DEFINITIONS, definition).await;
-        assert_eq!(created.code, 201, "{}", created.text());
+        cluster.create(DEFINITIONS, definition).await;
 
         let status = json!({"status": {"acceptedNames": names, "conditions": [
             {"type": "NamesAccepted", "status": "True"}, {"type": "Established", "status": "True"}]}});

@@ -99,8 +99,7 @@ async fn the_finer_permissions_of_36_have_no_effect_before_it() {
         (CLAIMS.to_owned(), claim("in-35")),
         (CLAIMS.to_owned(), claim("in-36")),
     ] {
-        let created = cluster.admin_send("POST", &path, object).await;
-        assert_eq!(created.code, 201, "{}", created.text());
+        cluster.create(&path, object).await;
     }
 
     let driver = cluster.pki.issue_client("driver", &[], Duration::from_secs(3600)).unwrap();

@@ -316,29 +316,18 @@ async fn flow_schemas_classify_requests_and_defaults_are_restored() {
 #[tokio::test]
 async fn reviews_are_evaluated_and_not_stored() {
     let cluster = cluster().await;
-    let created = cluster
-        .admin_send(
-            "POST",
-            "/api/v1/namespaces/default/serviceaccounts",
-            json!({"metadata": {"name": "robot"}}),
-        )
+    cluster
+        .create("/api/v1/namespaces/default/serviceaccounts", json!({"metadata": {"name": "robot"}}))
         .await;
-    assert_eq!(created.code, 201, "{}", created.text());
 
     let elsewhere = json!({"metadata": {"namespace": "other"}, "spec": {}});
     let refused =
         cluster.admin_send("POST", "/api/v1/namespaces/default/serviceaccounts/robot/token", elsewhere).await;
     assert_eq!(refused.code, 400, "{}", refused.text());
 
-    let token = cluster
-        .admin_send(
-            "POST",
-            "/api/v1/namespaces/default/serviceaccounts/robot/token",
-            json!({"spec": {"expirationSeconds": 600}}),
-        )
-        .await;
-    assert_eq!(token.code, 201, "{}", token.text());
-    let token = token.json()["status"]["token"].as_str().unwrap().to_owned();
+    let request = json!({"spec": {"expirationSeconds": 600}});
+    let issued = cluster.create("/api/v1/namespaces/default/serviceaccounts/robot/token", request).await;
+    let token = issued["status"]["token"].as_str().unwrap().to_owned();
 
     for (path, body, pointer, expected) in [
         (

@@ -36,15 +36,9 @@ async fn user_with(cluster: &TestCluster, name: &str, rules: Value) -> Certifica
         "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "Role", "name": name},
         "subjects": [{"kind": "User", "name": name, "apiGroup": "rbac.authorization.k8s.io"}]});
     for (resource, object) in [("roles", role), ("rolebindings", binding)] {
-        let created = cluster.admin_send("POST", &format!("{group}/{resource}"), object).await;
-        assert_eq!(created.code, 201, "{}", created.text());
+        cluster.create(&format!("{group}/{resource}"), object).await;
     }
     identity(cluster, name, &[])
-}
-
-async fn create(cluster: &TestCluster, path: &str, object: Value) {
-    let created = cluster.admin_send("POST", path, object).await;
-    assert_eq!(created.code, 201, "{path}: {}", created.text());
 }
 
 fn pod(name: &str, spec: Value) -> Value {
@@ -62,7 +56,7 @@ async fn with_default_account() -> TestCluster {
 
 async fn with_account(cluster: TestCluster) -> TestCluster {
     let path = "/api/v1/namespaces/default/serviceaccounts";
-    create(&cluster, path, json!({"metadata": {"name": "default"}})).await;
+    cluster.create(path, json!({"metadata": {"name": "default"}})).await;
     cluster
 }
 
@@ -74,7 +68,7 @@ fn assert_response(response: &TestResponse, code: u16, expected: &str, row: &str
 #[tokio::test]
 async fn update_and_patch_permissions_do_not_allow_create() {
     let cluster = cluster().await;
-    create(&cluster, CONFIGMAPS, json!({"metadata": {"name": "here"}})).await;
+    cluster.create(CONFIGMAPS, json!({"metadata": {"name": "here"}})).await;
     let rules = json!([
         {"apiGroups": [""], "resources": ["configmaps", "serviceaccounts"], "verbs": ["patch", "update"]},
         {"apiGroups": ["coordination.k8s.io"], "resources": ["leases"], "verbs": ["update"]},
@@ -113,7 +107,7 @@ async fn update_and_patch_permissions_do_not_allow_create() {
 #[tokio::test]
 async fn exec_attach_and_port_forward_require_create_permission() {
     let cluster = with_default_account().await;
-    create(&cluster, PODS, pod("web", json!({}))).await;
+    cluster.create(PODS, pod("web", json!({}))).await;
     let verbs = |verbs: Value| json!([{"apiGroups": [""], "resources": ["pods/exec", "pods/attach", "pods/portforward"], "verbs": verbs}]);
     let reader = user_with(&cluster, "reader", verbs(json!(["get"]))).await;
     let both = user_with(&cluster, "both", verbs(json!(["get", "create"]))).await;
@@ -166,9 +160,9 @@ async fn combinatorial_rbac_rules_are_rejected_before_expansion() {
 async fn node_cannot_gain_access_through_mirror_pods() {
     let cluster = with_default_account().await;
     let node = identity(&cluster, "system:node:n1", &["system:nodes"]);
-    create(&cluster, "/api/v1/nodes", json!({"metadata": {"name": "n1"}})).await;
-    create(&cluster, "/api/v1/namespaces/default/secrets", json!({"metadata": {"name": "root"}})).await;
-    create(&cluster, PODS, pod("unbound", json!({}))).await;
+    cluster.create("/api/v1/nodes", json!({"metadata": {"name": "n1"}})).await;
+    cluster.create("/api/v1/namespaces/default/secrets", json!({"metadata": {"name": "root"}})).await;
+    cluster.create(PODS, pod("unbound", json!({}))).await;
 
     let uid =
         cluster.admin_send("GET", "/api/v1/nodes/n1", Value::Null).await.json()["metadata"]["uid"].clone();
@@ -268,7 +262,7 @@ impl NodeDialer for RecordingDialer {
 #[tokio::test]
 async fn proxy_rejects_loopback_and_link_local_addresses() {
     let cluster = with_account(cluster_with_dialer(Some(Arc::new(RecordingDialer::default()))).await).await;
-    create(&cluster, PODS, pod("web", json!({"nodeName": "n1"}))).await;
+    cluster.create(PODS, pod("web", json!({"nodeName": "n1"}))).await;
 
     for (ip, code, expected) in [
         ("127.0.0.1", 400, "address not allowed"),
@@ -288,7 +282,7 @@ async fn proxy_rejects_loopback_and_link_local_addresses() {
     }
 
     // The same applies to node addresses, which any user who can write the node's status controls.
-    create(&cluster, "/api/v1/nodes", json!({"metadata": {"name": "n1"}})).await;
+    cluster.create("/api/v1/nodes", json!({"metadata": {"name": "n1"}})).await;
     for (ip, code, expected) in [
         ("127.0.0.1", 400, "address not allowed"),
         ("169.254.169.254", 400, "address not allowed"),
@@ -311,7 +305,7 @@ async fn proxy_rejects_loopback_and_link_local_addresses() {
 
     // Manually created endpoints are also dialed through a node.
     let service = json!({"metadata": {"name": "hand"}, "spec": {"ports": [{"port": 80}]}});
-    create(&cluster, "/api/v1/namespaces/default/services", service).await;
+    cluster.create("/api/v1/namespaces/default/services", service).await;
     let slices = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices";
     for (number, ip, code, expected) in [
         (1, "10.0.0.9", 503, "n1 was asked for 10.0.0.9:80"),
@@ -319,7 +313,7 @@ async fn proxy_rejects_loopback_and_link_local_addresses() {
     ] {
         let slice = json!({"metadata": {"name": format!("hand-{number}"), "labels": {"kubernetes.io/service-name": "hand"}},
             "addressType": "IPv4", "ports": [{"name": "", "port": 80}], "endpoints": [{"addresses": [ip]}]});
-        create(&cluster, slices, slice).await;
+        cluster.create(slices, slice).await;
         let response =
             cluster.admin_send("GET", "/api/v1/namespaces/default/services/hand/proxy/", Value::Null).await;
         assert_response(&response, code, expected, ip);
@@ -330,7 +324,7 @@ async fn proxy_rejects_loopback_and_link_local_addresses() {
     // For a node with one of the API server's names, the API server's own certificate would pass as the
     // kubelet's.
     for name in ["kubernetes", "localhost"] {
-        create(&cluster, "/api/v1/nodes", json!({"metadata": {"name": name}})).await;
+        cluster.create("/api/v1/nodes", json!({"metadata": {"name": name}})).await;
         let status = json!({"status": {"addresses": [{"type": "InternalIP", "address": "10.96.0.1"}]}});
         let patched = cluster.admin_send("PATCH", &format!("/api/v1/nodes/{name}/status"), status).await;
         assert_eq!(patched.code, 200, "{}", patched.text());
@@ -362,24 +356,24 @@ async fn tenant_addresses_cannot_reach_the_operator_network() {
     let cluster = with_account(cluster).await;
     tokio::spawn(tenant_apiserver::keep_availability(cluster.plane.clone(), Term(1)));
 
-    create(&cluster, PODS, pod("web", json!({"nodeName": "n1"}))).await;
-    create(&cluster, "/api/v1/nodes", json!({"metadata": {"name": "n1"}})).await;
+    cluster.create(PODS, pod("web", json!({"nodeName": "n1"}))).await;
+    cluster.create("/api/v1/nodes", json!({"metadata": {"name": "n1"}})).await;
     let ports = json!([{"name": "a", "port": 80}, {"name": "b", "port": 443}, {"name": "c", "port": 7443}]);
-    create(
-        &cluster,
-        "/api/v1/namespaces/default/services",
-        json!({"metadata": {"name": "s"}, "spec": {"ports": ports}}),
-    )
-    .await;
+    cluster
+        .create(
+            "/api/v1/namespaces/default/services",
+            json!({"metadata": {"name": "s"}, "spec": {"ports": ports}}),
+        )
+        .await;
 
     let service = json!({"namespace": "default", "name": "s", "port": 443});
     let hook = json!({"metadata": {"name": "h"}, "webhooks": [{"name": "h.example.com", "sideEffects": "None",
         "admissionReviewVersions": ["v1"], "clientConfig": {"service": service}, "failurePolicy": "Fail",
         "rules": [{"apiGroups": [""], "apiVersions": ["v1"], "resources": ["secrets"], "operations": ["*"]}]}]});
-    create(&cluster, "/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations", hook).await;
+    cluster.create("/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations", hook).await;
     let aggregated = json!({"metadata": {"name": "v1.a.example.com"}, "spec": {"group": "a.example.com", "version": "v1",
         "groupPriorityMinimum": 2000, "versionPriority": 200, "insecureSkipTLSVerify": true, "service": service}});
-    create(&cluster, "/apis/apiregistration.k8s.io/v1/apiservices", aggregated).await;
+    cluster.create("/apis/apiregistration.k8s.io/v1/apiservices", aggregated).await;
 
     let slices = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices";
     for (ip, reached) in [
@@ -456,7 +450,7 @@ async fn csr_for_system_masters_is_rejected() {
 #[tokio::test]
 async fn urls_cannot_reach_keys_or_unauthorized_objects() {
     let cluster = cluster().await;
-    create(&cluster, CONFIGMAPS, json!({"metadata": {"name": "here"}})).await;
+    cluster.create(CONFIGMAPS, json!({"metadata": {"name": "here"}})).await;
     let reader = user_with(
         &cluster,
         "named",
@@ -514,7 +508,7 @@ async fn urls_cannot_reach_keys_or_unauthorized_objects() {
 #[tokio::test]
 async fn small_bodies_that_cause_much_work_are_rejected() {
     let cluster = cluster().await;
-    create(&cluster, CONFIGMAPS, json!({"metadata": {"name": "here"}})).await;
+    cluster.create(CONFIGMAPS, json!({"metadata": {"name": "here"}})).await;
     let levels = (1..10).map(|n| format!("a{n}: &a{n} [{}]\n", vec![format!("*a{}", n - 1); 9].join(",")));
     let aliases = format!("a0: &a0 [x]\n{}", levels.collect::<String>());
     let operations =
@@ -595,14 +589,14 @@ async fn validating_webhook_sees_the_unchanged_old_node() {
     let network = EgressConfig { allow: vec![server.address.to_string()], ..EgressConfig::default() };
     let cluster =
         cluster_with_egress(ClusterPki::generate().unwrap(), None, SystemClock::shared(), &network).await;
-    create(&cluster, "/api/v1/nodes", json!({"metadata": {"name": "n1", "labels": {"a": "old"}}})).await;
+    cluster.create("/api/v1/nodes", json!({"metadata": {"name": "n1", "labels": {"a": "old"}}})).await;
 
     let config =
         json!({"url": format!("https://{}/", server.address), "caBundle": STANDARD.encode(&server.ca_pem)});
     let rule = json!({"apiGroups": [""], "apiVersions": ["v1"], "resources": ["nodes", "nodes/status"], "operations": ["UPDATE"]});
     let hook = json!({"metadata": {"name": "h"}, "webhooks": [{"name": "h.example.com", "sideEffects": "None",
         "admissionReviewVersions": ["v1"], "clientConfig": config, "rules": [rule], "timeoutSeconds": 30}]});
-    create(&cluster, "/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations", hook).await;
+    cluster.create("/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations", hook).await;
 
     let stored = cluster.admin_send("GET", "/api/v1/nodes/n1", Value::Null).await.json();
     let mut changed = stored.clone();
@@ -637,10 +631,7 @@ async fn recursive_webhook_fails_quickly() {
         let service = json!({"namespace": "default", "name": "kubernetes", "path": path});
         let hook = json!({"name": "own.example.com", "clientConfig": {"service": service}, "rules": [rule],
             "failurePolicy": policy, "sideEffects": "None", "admissionReviewVersions": ["v1"], "timeoutSeconds": 20});
-        let created = cluster
-            .admin_send("POST", &hooks, json!({"metadata": {"name": "own"}, "webhooks": [hook]}))
-            .await;
-        assert_eq!(created.code, 201, "{}", created.text());
+        cluster.create(&hooks, json!({"metadata": {"name": "own"}, "webhooks": [hook]})).await;
         let started = std::time::Instant::now();
         let response = cluster.admin_send("POST", path, json!({})).await;
         assert!(response.code >= 400, "{kind}: {}", response.text());
@@ -658,8 +649,7 @@ async fn recursive_api_service_does_not_hang() {
     let service = json!({"metadata": {"name": "v1.loop.example.com"}, "spec": {"group": "loop.example.com", "version": "v1",
         "groupPriorityMinimum": 1, "versionPriority": 1, "insecureSkipTLSVerify": true,
         "service": {"namespace": "default", "name": "kubernetes"}}});
-    let created = cluster.admin_send("POST", services, service).await;
-    assert_eq!(created.code, 201, "{}", created.text());
+    cluster.create(services, service).await;
     // The cluster's owner can set `Available` regardless of the availability check.
     let status = json!({"status": {"conditions": [{"type": "Available", "status": "True"}]}});
     let patched =

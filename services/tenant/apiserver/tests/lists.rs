@@ -24,8 +24,7 @@ async fn with_secrets(count: usize) -> TestCluster {
         let value = "QUJD".repeat(LENGTHS[number % LENGTHS.len()] / 4);
         let body = json!({"metadata": {"name": format!("s{number:03}"), "labels": {"n": "x"}},
             "data": {"x": value}});
-        let created = cluster.admin_send("POST", SECRETS, body).await;
-        assert_eq!(created.code, 201, "{}", created.text());
+        cluster.create(SECRETS, body).await;
     }
     cluster
 }

@@ -13,27 +13,22 @@ const ACCEPT: &str = "application/openmetrics-text;version=1.0.0;escaping=allow-
     application/openmetrics-text;version=0.0.1;q=0.5,text/plain;version=1.0.0;escaping=allow-utf-8;q=0.4,\
     text/plain;version=0.0.4;q=0.3,*/*;q=0.2";
 
-async fn create(cluster: &TestCluster, path: &str, object: Value) -> Value {
-    let response = cluster.admin_send("POST", path, object).await;
-    assert_eq!(response.code, 201, "{path}: {}", response.text());
-    response.json()
-}
-
 /// Creates a service account with Prometheus' usual role, and returns its token.
 async fn prometheus_token(cluster: &TestCluster) -> String {
     let metadata = json!({"name": "prometheus"});
-    create(cluster, ACCOUNTS, json!({"apiVersion": "v1", "kind": "ServiceAccount", "metadata": metadata}))
+    cluster
+        .create(ACCOUNTS, json!({"apiVersion": "v1", "kind": "ServiceAccount", "metadata": metadata}))
         .await;
     let role = json!({"apiVersion": "rbac.authorization.k8s.io/v1", "kind": "ClusterRole", "metadata": metadata,
         "rules": [{"nonResourceURLs": ["/metrics", "/metrics/slis"], "verbs": ["get"]}]});
-    create(cluster, &format!("{RBAC}/clusterroles"), role).await;
+    cluster.create(&format!("{RBAC}/clusterroles"), role).await;
     let binding = json!({"apiVersion": "rbac.authorization.k8s.io/v1", "kind": "ClusterRoleBinding",
         "metadata": metadata,
         "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": "prometheus"},
         "subjects": [{"kind": "ServiceAccount", "namespace": "default", "name": "prometheus"}]});
-    create(cluster, &format!("{RBAC}/clusterrolebindings"), binding).await;
+    cluster.create(&format!("{RBAC}/clusterrolebindings"), binding).await;
     let request = json!({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenRequest", "spec": {}});
-    let issued = create(cluster, &format!("{ACCOUNTS}/prometheus/token"), request).await;
+    let issued = cluster.create(&format!("{ACCOUNTS}/prometheus/token"), request).await;
     issued["status"]["token"].as_str().unwrap().to_owned()
 }
 

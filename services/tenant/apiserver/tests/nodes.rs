@@ -150,20 +150,14 @@ pub async fn cluster_with_node() -> support::TestCluster {
         "metadata": {"name": "n1"},
         "status": {"addresses": [{"type": "InternalIP", "address": "172.31.240.2"}], "daemonEndpoints": {"kubeletEndpoint": {"Port": 10250}}},
     });
-    let created = cluster.admin_send("POST", "/api/v1/nodes", node.clone()).await;
-    assert_eq!(created.code, 201, "{}", created.text());
+    cluster.create("/api/v1/nodes", node.clone()).await;
     let reported =
         cluster.admin_send("PATCH", "/api/v1/nodes/n1/status", json!({"status": node["status"]})).await;
     assert_eq!(reported.code, 200, "{}", reported.text());
 
-    let account = cluster
-        .admin_send(
-            "POST",
-            "/api/v1/namespaces/default/serviceaccounts",
-            json!({"metadata": {"name": "default"}}),
-        )
+    cluster
+        .create("/api/v1/namespaces/default/serviceaccounts", json!({"metadata": {"name": "default"}}))
         .await;
-    assert_eq!(account.code, 201, "{}", account.text());
 
     for (name, node) in [("web", "n1"), ("broken", "n1"), ("homeless", ""), ("lost", "n2")] {
         let mut pod =
@@ -171,8 +165,7 @@ pub async fn cluster_with_node() -> support::TestCluster {
         if !node.is_empty() {
             pod["spec"]["nodeName"] = node.into();
         }
-        let created = cluster.admin_send("POST", "/api/v1/namespaces/default/pods", pod).await;
-        assert_eq!(created.code, 201, "{}", created.text());
+        cluster.create("/api/v1/namespaces/default/pods", pod).await;
     }
 
     cluster

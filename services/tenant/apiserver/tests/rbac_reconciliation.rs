@@ -2,6 +2,7 @@
 //! earlier version.
 
 use crate::support;
+use base_poll::Wait;
 
 use std::collections::BTreeMap;
 
@@ -70,8 +71,7 @@ async fn default_rbac_is_reconciled() {
     let other = json!({"metadata": {"name": "roadstead:node-agent"},
         "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": "cluster-admin"},
         "subjects": [{"apiGroup": "rbac.authorization.k8s.io", "kind": "Group", "name": "system:nodes"}]});
-    let response = cluster.admin_send("POST", &format!("{GROUP}/clusterrolebindings"), other).await;
-    assert_eq!(response.code, 201, "{}", response.text());
+    cluster.create(&format!("{GROUP}/clusterrolebindings"), other).await;
 
     // Writes fenced to a different term are rejected.
     let old = tenant_apiserver::reconcile_rbac(cluster.plane.clone(), Term(term.0 + 1));
@@ -132,15 +132,10 @@ async fn default_api_services_are_reconciled() {
     }
 
     tokio::spawn(tenant_apiserver::keep_availability(cluster.plane.clone(), Term(1)));
-    let reconciled = async {
-        // Deleting obsolete APIServices is the last step.
-        while read("v1beta9.apps").await.code != 404 {
-            tokio::time::sleep(std::time::Duration::from_millis(5)).await;
-        }
-    };
-    tokio::time::timeout(std::time::Duration::from_secs(20), reconciled)
-        .await
-        .expect("the APIService of a version that is no longer served is deleted");
+    // Deleting obsolete APIServices is the last step.
+    let is_deleted = async || read("v1beta9.apps").await.code == 404;
+    let wait = Wait::up_to(std::time::Duration::from_secs(20)).every_ms(5);
+    wait.assert("the APIService of a version that is no longer served is deleted", is_deleted).await;
 
     assert_eq!(read("v1.apps").await.json()["spec"]["versionPriority"], 15);
     assert_eq!(

@@ -26,8 +26,7 @@ const APPLY: &str = "application/apply-patch+yaml";
 async fn cluster_in(minor: u8) -> TestCluster {
     let cluster = cluster().await;
     cluster.plane.registry().set_emulation_version(EmulationVersion::closest_to(minor));
-    create(&cluster, "/api/v1/namespaces/default/serviceaccounts", json!({"metadata": {"name": "web"}}))
-        .await;
+    cluster.create("/api/v1/namespaces/default/serviceaccounts", json!({"metadata": {"name": "web"}})).await;
     cluster
 }
 
@@ -38,10 +37,6 @@ fn expect(response: TestResponse, error: &str) -> Value {
     assert_eq!(response.code < 300, error.is_empty(), "{error:?}: {body}");
     assert!(body["message"].as_str().unwrap_or_default().contains(error), "{error:?}: {body}");
     body
-}
-
-async fn create(cluster: &TestCluster, path: &str, object: Value) -> Value {
-    expect(cluster.admin_send("POST", path, object).await, "")
 }
 
 async fn dry_run(cluster: &TestCluster, path: &str, object: Value, error: &str) -> Value {
@@ -68,11 +63,11 @@ async fn send_as(cluster: &TestCluster, user: &str, method: &str, path: &str, bo
 async fn grant(cluster: &TestCluster, verb: &str, resource: &str) {
     let rule = json!({"apiGroups": ["certificates.k8s.io"], "resources": [resource], "verbs": [verb]});
     let role = json!({"metadata": {"name": verb}, "rules": [rule]});
-    create(cluster, "/apis/rbac.authorization.k8s.io/v1/clusterroles", role).await;
+    cluster.create("/apis/rbac.authorization.k8s.io/v1/clusterroles", role).await;
 
     let binding = json!({"metadata": {"name": verb}, "roleRef": {"kind": "ClusterRole", "name": verb},
         "subjects": [{"kind": "User", "name": "ann"}]});
-    create(cluster, "/apis/rbac.authorization.k8s.io/v1/clusterrolebindings", binding).await;
+    cluster.create("/apis/rbac.authorization.k8s.io/v1/clusterrolebindings", binding).await;
 }
 
 fn object(name: &str, spec: Value) -> Value {
@@ -131,7 +126,7 @@ async fn the_new_kinds_support_all_verbs_and_are_hidden_in_36() {
         (MIGRATIONS, json!({"resource": {"resource": "foo"}}), Some(conditions("Test"))),
     ] {
         let path = format!("{collection}/a");
-        let created = create(&cluster, collection, object("a", spec)).await;
+        let created = cluster.create(collection, object("a", spec)).await;
         let label = |name: &str| json!({"apiVersion": created["apiVersion"], "kind": created["kind"], "metadata": {"labels": {name: "x"}}});
         expect(cluster.admin_send("PUT", &path, merged(&created, label("a"))).await, "");
         for (media, body) in [
@@ -189,7 +184,7 @@ async fn discovery_and_metrics_follow_the_version() {
 async fn the_new_alpha_fields_are_dropped_in_37_and_unknown_before() {
     for (minor, unknown, undeclared) in [(36, "unknown field", "not declared in schema"), (37, "", "")] {
         let cluster = cluster_in(minor).await;
-        create(&cluster, "/api/v1/nodes", object("a", json!({}))).await;
+        cluster.create("/api/v1/nodes", object("a", json!({}))).await;
         let node = json!({"apiVersion": "v1", "kind": "Node", "spec": {"podPreemptionPolicy": {}}});
         for (media, error) in [(MERGE, unknown), (APPLY, undeclared)] {
             let patched = expect(patch(&cluster, "/api/v1/nodes/a", media, node.clone()).await, error);
@@ -238,9 +233,9 @@ async fn certificate_volumes_are_validated_in_37_and_dropped_before() {
 async fn the_new_kinds_validate_their_metadata() {
     let cluster = cluster_in(37).await;
     let bundle = json!({"signerName": SIGNER, "trustBundle": cluster.pki.ca_pem()});
-    create(&cluster, BUNDLES, object("example.com:a:b", bundle)).await;
-    create(&cluster, RULES, object("a", json!({"taint": {"key": "a", "effect": "None"}}))).await;
-    create(&cluster, MIGRATIONS, object("a", json!({"resource": {"resource": "foo"}}))).await;
+    cluster.create(BUNDLES, object("example.com:a:b", bundle)).await;
+    cluster.create(RULES, object("a", json!({"taint": {"key": "a", "effect": "None"}}))).await;
+    cluster.create(MIGRATIONS, object("a", json!({"resource": {"resource": "foo"}}))).await;
 
     for (collection, name, metadata, error) in [
         (BUNDLES, "example.com:a:b", json!({"generateName": "example.com:a:b-"}), ""),
@@ -274,7 +269,7 @@ async fn a_trust_bundle_needs_valid_anchors_and_its_signers_permission() {
 
     grant(&cluster, "*", "clustertrustbundles").await;
     let signed = |name: &str| bundle(&format!("example.com:a:{name}"), SIGNER, root);
-    create(&cluster, BUNDLES, signed("b")).await;
+    cluster.create(BUNDLES, signed("b")).await;
     let path = format!("{BUNDLES}/example.com:a:b");
     for (method, path, body, error) in [
         ("POST", BUNDLES, bundle("own", "", root), ""),
@@ -304,7 +299,7 @@ async fn only_the_signer_issues_a_certificate_and_only_once() {
         dry_run(&cluster, REQUESTS, object("a", merged(&request_spec(&key), changes)), error).await;
     }
 
-    create(&cluster, REQUESTS, object("a", request_spec(&key))).await;
+    cluster.create(REQUESTS, object("a", request_spec(&key))).await;
     let path = format!("{REQUESTS}/a/status");
     let sign =
         async |status: Value| send_as(&cluster, "ann", "PATCH", &path, json!({"status": status})).await;
@@ -334,11 +329,11 @@ async fn a_node_requests_certificates_only_for_its_own_pods() {
     let uid = |object: Value| object["metadata"]["uid"].clone();
     let account =
         cluster.admin_send("GET", "/api/v1/namespaces/default/serviceaccounts/web", Value::Null).await;
-    let other_node = uid(create(&cluster, "/api/v1/nodes", object("n2", json!({}))).await);
+    let other_node = uid(cluster.create("/api/v1/nodes", object("n2", json!({}))).await);
     let mut spec = request_spec(&KeyPair::generate().unwrap());
     spec["serviceAccountUID"] = uid(account.json());
-    spec["nodeUID"] = uid(create(&cluster, "/api/v1/nodes", object("n1", json!({}))).await);
-    spec["podUID"] = uid(create(&cluster, PODS, pod("web", certificate_source(json!({})))).await);
+    spec["nodeUID"] = uid(cluster.create("/api/v1/nodes", object("n1", json!({}))).await);
+    spec["podUID"] = uid(cluster.create(PODS, pod("web", certificate_source(json!({})))).await);
 
     for (node, changes, error) in [
         ("n2", json!({}), "not the requesting node"),
@@ -378,7 +373,7 @@ async fn autoscalers_get_a_generation_and_a_minimum_of_zero() {
         [(36, "greater than or equal to 1", [None; 2]), (37, "", [Some(1), Some(2)])]
     {
         let cluster = cluster_in(minor).await;
-        let created = create(&cluster, AUTOSCALERS, object("a", spec.clone())).await;
+        let created = cluster.create(AUTOSCALERS, object("a", spec.clone())).await;
         let patched =
             patch(&cluster, &format!("{AUTOSCALERS}/a"), MERGE, json!({"spec": {"minReplicas": 0}})).await;
         assert_eq!(
@@ -392,12 +387,9 @@ async fn autoscalers_get_a_generation_and_a_minimum_of_zero() {
 async fn a_new_effect_restarts_the_time_of_a_taint_rule() {
     let cluster = cluster_in(37).await;
     let long_ago = "2020-01-01T00:00:00Z";
-    create(
-        &cluster,
-        RULES,
-        object("a", json!({"taint": {"key": "a", "effect": "None", "timeAdded": long_ago}})),
-    )
-    .await;
+    cluster
+        .create(RULES, object("a", json!({"taint": {"key": "a", "effect": "None", "timeAdded": long_ago}})))
+        .await;
     for (taint, is_kept) in [(json!({"value": "b"}), true), (json!({"effect": "NoExecute"}), false)] {
         let rule = expect(
             patch(&cluster, &format!("{RULES}/a"), MERGE, json!({"spec": {"taint": taint}})).await,
@@ -415,12 +407,9 @@ async fn webhooks_no_longer_see_reviews() {
     for (minor, error) in [(36, "failed calling webhook"), (37, "")] {
         let cluster = cluster_in(minor).await;
         let configuration = json!({"metadata": {"name": "a"}, "webhooks": [webhook]});
-        create(
-            &cluster,
-            "/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations",
-            configuration,
-        )
-        .await;
+        cluster
+            .create("/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations", configuration)
+            .await;
         expect(
             cluster.admin_send("POST", "/apis/authentication.k8s.io/v1/selfsubjectreviews", json!({})).await,
             error,

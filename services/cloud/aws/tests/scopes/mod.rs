@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use base_clock::SystemClock;
 use base_ids::{ClusterId, FleetId, OrgId};
+use base_poll::Wait;
 use cloud_aws::{AwsConfig, AwsProvider};
 use cloud_interface::suite::{self, SuiteHarness};
 use cloud_interface::{
@@ -29,13 +30,8 @@ async fn connect(config: AwsConfig) -> SharedCloud {
 
 /// Repeats the check until it completes. Moto creates an account at its first request, which can exceed the time limit.
 async fn completed_check(cloud: &SharedCloud) -> cloud_interface::AccountCheck {
-    let deadline = Instant::now() + Duration::from_secs(120);
-    loop {
-        match cloud.check_account().await {
-            Ok(check) => return check,
-            Err(error) => assert!(Instant::now() < deadline, "{error}"),
-        }
-    }
+    let check = async || Ok(cloud.check_account().await?);
+    Wait::up_to(Duration::from_secs(120)).until_ok("the check completes", check).await.unwrap()
 }
 
 /// Returns a configuration with which each organization gets a VPC with two subnets.

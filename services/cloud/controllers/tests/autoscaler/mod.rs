@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use api_machinery::{Gvr, Status};
+use base_poll::Wait;
 use cloud_controllers::{LedgerResource, NodePoolSpec};
 use cloud_interface::Taint;
 use serde_json::{Value, json};
@@ -352,12 +353,7 @@ async fn a_scale_down_is_given_up_if_the_node_gets_a_reason_to_stay() {
 
         // The daemon does not stop meanwhile, so the drain stays in its last stage.
         scaled.change(limits(0));
-        let cordon = async {
-            while !is_cordoned() {
-                tokio::time::sleep(Duration::from_millis(200)).await;
-            }
-        };
-        tokio::time::timeout(Duration::from_secs(60), cordon).await.unwrap();
+        Wait::up_to(Duration::from_secs(60)).every_ms(200).assert("the cordon", async || is_cordoned()).await;
         tokio::time::sleep(Duration::from_millis(delay_ms)).await;
 
         if change == "annotation" {

@@ -1,6 +1,7 @@
 //! Tests of quotas, rate limits, suspension, metering and statements.
 
 use base_ids::ClusterId;
+use base_poll::Wait;
 use fleet_model::billing::{BalancerDemand, MeteredResource, meters};
 use fleet_model::{ClusterDirectives, ClusterState, OperationKind, Role};
 use fleet_rpc::Assignment;
@@ -318,19 +319,11 @@ async fn an_outage_lowers_the_availability(harness: &Harness) {
     let id = harness.cluster(red.id, "demo").await;
     // The cluster's cell never responds, so the manager's own loop records the outage.
     let ids = std::collections::BTreeSet::from([id]);
-    let wait = async {
-        while !state
-            .db
-            .usage_levels(&ids)
-            .await
-            .unwrap()
-            .get(&id)
-            .is_some_and(|open| UsageLevel::downtime(true).is_recorded(open))
-        {
-            tokio::time::sleep(std::time::Duration::from_millis(50)).await;
-        }
+    let is_recorded = async || {
+        let levels = state.db.usage_levels(&ids).await.unwrap();
+        levels.get(&id).is_some_and(|open| UsageLevel::downtime(true).is_recorded(open))
     };
-    tokio::time::timeout(std::time::Duration::from_secs(60), wait).await.unwrap();
+    Wait::up_to(std::time::Duration::from_secs(60)).every_ms(50).assert("the downtime", is_recorded).await;
     harness.advance(90);
     let operator = harness.operator_token().await;
     let path = format!("{RED}/clusters/demo/availability");

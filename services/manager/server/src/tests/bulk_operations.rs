@@ -6,6 +6,7 @@ use std::time::Duration;
 use base_ids::{CellId, ClusterId, FleetMemberId, OrgId};
 use base_net::pki::Ca;
 use base_net::tasks::TaskGroup;
+use base_poll::Wait;
 use dev_fake_cell::{FakeCell, FakeResponse};
 use fleet_model::fleet::FleetRole;
 use manager_core::authority;
@@ -69,12 +70,8 @@ impl FakeFleet {
         let cell = FakeCell::start(&identity, bind().await, bind().await, &self.tasks).unwrap();
         self.register(id, name, cell.rpc_address).await;
 
-        let connected = async {
-            while !self.harness.manager.state.observed.connected().contains(&id) {
-                tokio::time::sleep(Duration::from_millis(10)).await;
-            }
-        };
-        tokio::time::timeout(Duration::from_secs(60), connected).await.unwrap();
+        let is_connected = async || self.harness.manager.state.observed.connected().contains(&id);
+        Wait::up_to(Duration::from_secs(60)).every_ms(10).assert("the cell connects", is_connected).await;
         (id, cell)
     }
 

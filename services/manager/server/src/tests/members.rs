@@ -7,6 +7,7 @@ use std::time::{Duration, SystemTime};
 use base_clock::Timestamp;
 use base_ids::{CellId, ClusterId, FleetMemberId};
 use base_mtls::TlsIdentity;
+use base_poll::Wait;
 use dev_matrix::{TlsServer, grpc};
 use fleet_member::{JoinOptions, Member, MemberError, MemberReport};
 use fleet_model::enrollment::EnrollmentToken;
@@ -681,19 +682,13 @@ async fn ca_rotates_as_members_confirm(harness: &Harness) {
         }
     };
     let wait_for = async |phase: &str, waiting_for: Value| {
-        let reached = async {
-            loop {
-                ca_rotation::advance_rotation(state).await.unwrap();
-                let body = status().await.body;
-                if body["phase"] == phase && body["waiting_for"] == waiting_for {
-                    break;
-                }
-                tokio::time::sleep(Duration::from_millis(20)).await;
-            }
+        let is_reached = async || {
+            ca_rotation::advance_rotation(state).await.unwrap();
+            let body = status().await.body;
+            body["phase"] == phase && body["waiting_for"] == waiting_for
         };
-        tokio::time::timeout(Duration::from_secs(30), reached)
-            .await
-            .unwrap_or_else(|_| panic!("{phase} {waiting_for}"));
+        let goal = format!("{phase} {waiting_for}");
+        Wait::up_to(Duration::from_secs(30)).every_ms(20).assert(&goal, is_reached).await;
     };
 
     rotate().await.expect_status(202);

@@ -183,4 +183,11 @@ impl TestCluster {
         };
         self.send(Some(&self.admin()), method, path, &[("content-type", content_type)], body).await
     }
+
+    /// Creates an object as an administrator, and returns it. Panics unless the response is 201.
+    pub async fn create(&self, path: &str, object: Value) -> Value {
+        let created = self.admin_send("POST", path, object).await;
+        assert_eq!(created.code, 201, "{path}: {}", created.text());
+        created.json()
+    }
 }
