@@ -68,8 +68,12 @@ impl NodeBinarySource {
 fn open_node_program(manager: &Path) -> io::Result<File> {
     // In a directory such as `/tmp`, another user could have created the file.
     let path = manager.with_file_name(NODE_PROGRAM);
-    if fs::symlink_metadata(&path)?.uid() != fs::metadata(manager)?.uid() {
+    let trusted = fs::metadata(manager)?;
+    if fs::symlink_metadata(&path)?.uid() != trusted.uid() {
         return Err(io::Error::other(format!("{} has another owner than the manager", path.display())));
+    }
+    if fs::metadata(&path)?.mode() & !trusted.mode() & 0o022 != 0 {
+        return Err(io::Error::other(format!("other users may write to {}", path.display())));
     }
 
     let file = File::open(&path)?;
@@ -124,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_program_of_the_managers_version_is_served() {
+    fn only_a_protected_program_of_the_managers_version_is_served() {
         let dir = tempfile::tempdir().unwrap();
         let manager = dir.path().join("roadstead");
         fs::write(&manager, "").unwrap();
@@ -139,6 +143,10 @@ mod tests {
         };
         let expected = install(&BuildVersion::current().version);
         let running = NodeBinarySource::beside(&manager);
+
+        fs::set_permissions(&manager, fs::Permissions::from_mode(0o755)).unwrap();
+        fs::set_permissions(running.path(), fs::Permissions::from_mode(0o757)).unwrap();
+        assert_eq!(NodeBinarySource::beside(&manager).path(), Path::new(EXECUTABLE));
 
         install("99.0.0");
         assert_eq!(fs::read_to_string(running.path()).unwrap(), expected);
