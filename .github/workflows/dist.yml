@@ -25,8 +25,8 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
       - run: cargo xtask dist
         env:
-          # The two largest compilations together need more than the runner's 16 GB of memory.
-          CARGO_BUILD_JOBS: "1"
+          # Four large compilations at once could exceed the runner's 16 GB of memory.
+          CARGO_BUILD_JOBS: "2"
       - uses: actions/upload-artifact@v6
         with:
           name: release-files
