@@ -16,11 +16,7 @@ jobs:
       fail-fast: false
       matrix:
         # `--long` includes `--system`.
-        task: ["test --long", "test-openstack", "test-ceph", "audit"]
-        jobs: [default]
-        include:
-          # The two largest compilations of the release files together need more than the runner's 16 GB of memory.
-          - { task: "test --dist --vm", jobs: "1" }
+        task: ["test --long", "test --dist --vm", "test-openstack", "test-ceph", "audit"]
     runs-on: ubuntu-24.04
     timeout-minutes: 360
     container:
@@ -37,4 +33,5 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
       - run: cargo xtask ${{ matrix.task }}
         env:
-          CARGO_BUILD_JOBS: ${{ matrix.jobs }}
+          # Four large compilations at once could exceed the runner's 16 GB of memory.
+          CARGO_BUILD_JOBS: "2"
