@@ -10,6 +10,7 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::SystemTime;
 
 use aws_lc_rs::digest::{Context, SHA256};
 use base_net::limiter::KeyedLimiter;
@@ -30,17 +31,28 @@ const MAX_DOWNLOADS_PER_ADDRESS: usize = 128;
 
 /// The binary, its digest, which is computed on first use, and the limit on downloads.
 pub struct NodeBinarySource {
-    /// It stays open, so that a package upgrade changes nothing until the manager restarts.
-    program: Option<File>,
+    program: Option<NodeProgram>,
     description: OnceCell<NodeBinary>,
     pub downloads: KeyedLimiter<IpAddr>,
+}
+
+struct NodeProgram {
+    /// It stays open, so that a package upgrade changes nothing until the manager restarts.
+    file: File,
+    /// The time of the last write before the file's version was checked.
+    modified: SystemTime,
 }
 
 impl NodeBinarySource {
     /// Chooses the binary for the manager whose executable is at `manager`.
     pub(crate) fn beside(manager: &Path) -> NodeBinarySource {
         let program = open_node_program(manager).inspect_err(|error| {
-            tracing::info!(reason = %base_error::chain(error), "serving the manager's executable to nodes instead of roadstead-node");
+            let reason = base_error::chain(error);
+            if error.kind() == io::ErrorKind::NotFound {
+                tracing::info!(%reason, "found no {NODE_PROGRAM}; nodes download the manager's executable");
+            } else {
+                tracing::warn!(%reason, "failed to use {NODE_PROGRAM}; nodes download the manager's executable");
+            }
         });
 
         let downloads = KeyedLimiter::new(MAX_DOWNLOADS_PER_ADDRESS)
@@ -50,29 +62,36 @@ impl NodeBinarySource {
     }
 
     /// Returns a path at which this process can open the binary.
-    pub fn path(&self) -> PathBuf {
-        match &self.program {
-            Some(file) => format!("/proc/self/fd/{}", file.as_raw_fd()).into(),
-            None => EXECUTABLE.into(),
+    ///
+    /// # Errors
+    /// Fails if the file has been overwritten in place, because its version and digest are then unknown.
+    pub fn path(&self) -> io::Result<PathBuf> {
+        let Some(NodeProgram { file, modified }) = &self.program else { return Ok(EXECUTABLE.into()) };
+        if file.metadata()?.modified()? != *modified {
+            return Err(io::Error::other(format!(
+                "{NODE_PROGRAM} has been overwritten; restart the manager"
+            )));
         }
+        Ok(format!("/proc/self/fd/{}", file.as_raw_fd()).into())
     }
 
     #[expect(clippy::disallowed_methods, reason = "it runs once per process")]
     pub async fn describe(&self) -> io::Result<&NodeBinary> {
-        let path = self.path();
+        let path = self.path()?;
         let read = async move { tokio::task::spawn_blocking(move || read_executable(&path)).await? };
         self.description.get_or_try_init(|| read).await
     }
 }
 
-fn open_node_program(manager: &Path) -> io::Result<File> {
-    // In a directory such as `/tmp`, another user could have created the file.
+fn open_node_program(manager: &Path) -> io::Result<NodeProgram> {
+    // In a directory such as `/tmp`, another user could have created the file, or the target of a link.
     let path = manager.with_file_name(NODE_PROGRAM);
     let trusted = fs::metadata(manager)?;
-    if fs::symlink_metadata(&path)?.uid() != trusted.uid() {
+    let program = fs::metadata(&path)?;
+    if fs::symlink_metadata(&path)?.uid() != trusted.uid() || program.uid() != trusted.uid() {
         return Err(io::Error::other(format!("{} has another owner than the manager", path.display())));
     }
-    if fs::metadata(&path)?.mode() & !trusted.mode() & 0o022 != 0 {
+    if program.mode() & !trusted.mode() & 0o022 != 0 {
         return Err(io::Error::other(format!("other users may write to {}", path.display())));
     }
 
@@ -82,7 +101,7 @@ fn open_node_program(manager: &Path) -> io::Result<File> {
     if !output.stdout.starts_with(format!("{NODE_PROGRAM} {version} ").as_bytes()) {
         return Err(io::Error::other(format!("{} does not report version {version}", path.display())));
     }
-    Ok(file)
+    Ok(NodeProgram { file, modified: program.modified()? })
 }
 
 fn read_executable(path: &Path) -> io::Result<NodeBinary> {
@@ -123,33 +142,70 @@ pub fn install_command(manager_url: &str, binary: &NodeBinary, join_command: &st
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::PermissionsExt;
+    use std::os::unix::fs::{PermissionsExt, chown, symlink};
 
     use super::*;
+
+    /// Creates a manager's executable in `dir`, and returns its path.
+    fn install_manager(dir: &Path) -> PathBuf {
+        let path = dir.join("roadstead");
+        install_program(&path, "0.0.0");
+        path
+    }
+
+    /// Replaces the file at `path` with a program of this version, and returns its text.
+    fn install_program(path: &Path, version: &str) -> String {
+        let script = format!("#!/bin/sh\necho 'roadstead-node {version} (commit unknown)'\n");
+        base_files::write_private(path, script.as_bytes()).unwrap();
+        fs::set_permissions(path, fs::Permissions::from_mode(0o755)).unwrap();
+        script
+    }
+
+    fn serves_itself(manager: &Path) -> bool {
+        NodeBinarySource::beside(manager).path().unwrap() == Path::new(EXECUTABLE)
+    }
 
     #[test]
     fn only_a_protected_program_of_the_managers_version_is_served() {
         let dir = tempfile::tempdir().unwrap();
-        let manager = dir.path().join("roadstead");
-        fs::write(&manager, "").unwrap();
-        assert_eq!(NodeBinarySource::beside(&manager).path(), Path::new(EXECUTABLE));
+        let manager = install_manager(dir.path());
+        let program = dir.path().join(NODE_PROGRAM);
+        assert!(serves_itself(&manager));
 
-        let install = |version: &str| {
-            let script = format!("#!/bin/sh\necho 'roadstead-node {version} (commit unknown)'\n");
-            let path = dir.path().join(NODE_PROGRAM);
-            base_files::write_private(&path, script.as_bytes()).unwrap();
-            fs::set_permissions(path, fs::Permissions::from_mode(0o755)).unwrap();
-            script
-        };
-        let expected = install(&BuildVersion::current().version);
+        let expected = install_program(&program, &BuildVersion::current().version);
         let running = NodeBinarySource::beside(&manager);
 
-        fs::set_permissions(&manager, fs::Permissions::from_mode(0o755)).unwrap();
-        fs::set_permissions(running.path(), fs::Permissions::from_mode(0o757)).unwrap();
-        assert_eq!(NodeBinarySource::beside(&manager).path(), Path::new(EXECUTABLE));
+        fs::set_permissions(&program, fs::Permissions::from_mode(0o757)).unwrap();
+        assert!(serves_itself(&manager));
 
-        install("99.0.0");
-        assert_eq!(fs::read_to_string(running.path()).unwrap(), expected);
-        assert_eq!(NodeBinarySource::beside(&manager).path(), Path::new(EXECUTABLE));
+        install_program(&program, "99.0.0");
+        assert_eq!(fs::read_to_string(running.path().unwrap()).unwrap(), expected);
+        assert!(serves_itself(&manager));
+    }
+
+    #[test]
+    fn a_program_that_is_overwritten_in_place_is_not_served() {
+        let dir = tempfile::tempdir().unwrap();
+        let program = dir.path().join(NODE_PROGRAM);
+        install_program(&program, &BuildVersion::current().version);
+        File::open(&program).unwrap().set_modified(SystemTime::UNIX_EPOCH).unwrap();
+        let running = NodeBinarySource::beside(&install_manager(dir.path()));
+
+        fs::write(&program, "another release").unwrap();
+        assert!(running.path().unwrap_err().to_string().contains("restart the manager"));
+    }
+
+    #[test]
+    #[ignore = "needs root; run `cargo xtask test --system`"]
+    fn a_link_to_another_users_program_is_not_served() {
+        let dir = tempfile::tempdir().unwrap();
+        let manager = install_manager(dir.path());
+        let target = dir.path().join("target");
+        install_program(&target, &BuildVersion::current().version);
+        symlink(&target, dir.path().join(NODE_PROGRAM)).unwrap();
+        assert!(!serves_itself(&manager));
+
+        chown(&target, Some(65534), None).unwrap();
+        assert!(serves_itself(&manager));
     }
 }

@@ -48,7 +48,8 @@ pub(super) async fn download(
     if !digest.is_ok_and(|digest| *digest == binary.sha256) {
         return Err(ApiError::NotFound("node binary"));
     }
-    let file = tokio::fs::File::open(state.node_binary.path()).await.map_err(unreadable)?;
+    let path = state.node_binary.path().map_err(unreadable)?;
+    let file = tokio::fs::File::open(path).await.map_err(unreadable)?;
     stream_file(&state, peer, file, binary.size_bytes)
 }
 
