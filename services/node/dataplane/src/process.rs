@@ -328,7 +328,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn health_checks_fail_only_after_a_long_absence_of_the_agent() {
-        let address = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        let address = dev_testkit::free_port().unwrap();
         let desired = serde_json::from_str(&format!(r#"{{"{}": "ProxyMode"}}"#, address.port())).unwrap();
         let ports = watch::Sender::new(Some(desired));
         tokio::spawn(serve_health(ports.subscribe()));

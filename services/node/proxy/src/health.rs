@@ -191,13 +191,9 @@ mod tests {
         HealthStatus::Service { service: ServiceKey::new("default", "web"), endpoints, healthy: true }
     }
 
-    fn free_port() -> u16 {
-        std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
-    }
-
     #[tokio::test]
     async fn reports_the_number_of_local_endpoints() {
-        let port = free_port();
+        let port = dev_testkit::free_port().unwrap().port();
         let mut servers = HealthServers::default();
         for (endpoints, status) in [(2, "HTTP/1.1 200"), (0, "HTTP/1.1 503"), (1, "HTTP/1.1 200")] {
             assert!(servers.sync([(port, web(endpoints))].into()).await);
@@ -228,8 +224,8 @@ mod tests {
 
     #[tokio::test]
     async fn retries_a_port_that_is_in_use() {
-        let port_holder = TcpListener::bind("0.0.0.0:0").await.unwrap();
-        let port = port_holder.local_addr().unwrap().port();
+        let port = dev_testkit::free_port().unwrap().port();
+        let port_holder = TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).await.unwrap();
         let desired = || BTreeMap::from([(port, web(1))]);
         let mut servers = HealthServers::default();
         assert!(!servers.sync(desired()).await);
