@@ -124,6 +124,8 @@ fn check_traces(machine: &TestMachine, present: bool) -> Result<()> {
         ("ls /run/containerd", "containerd.sock"),
         ("ls $0", "dataplane"),
         ("cat /proc/mounts", data.as_str()),
+        ("ls /var/lib/kubelet", "pods"),
+        ("ls /var/log/containers", "daemon-"),
         ("nft list tables", "roadstead"),
         ("nft list ruleset; iptables-save", "18080"),
         ("ip route", "10.244."),

@@ -6,6 +6,7 @@
 mod chaos;
 mod continuity;
 mod http_proxy;
+mod layout;
 mod leave;
 mod recovery;
 mod stock;
@@ -56,6 +57,8 @@ fn second_machine_joins_or_gets_a_clear_error() -> Result<()> {
 
     let mut agent =
         scenarios.run_required("restart", || agent_restarts(&fleet, &kubectl, &machine, &command))?;
+    scenarios.run("stock_paths", || layout::machine_has_the_stock_paths(&machine));
+    scenarios.run("other_kubelet", || layout::second_node_is_refused(&fleet, &machine, &command));
     scenarios.run("copies", || chaos::copies_do_not_leak(&fleet, &machine, &agent));
     scenarios.run("greedy_client", || chaos::one_client_cannot_exhaust_the_tunnel(&kubectl, &machine));
     scenarios.run("continuity", || {

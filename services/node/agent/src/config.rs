@@ -325,6 +325,18 @@ pub enum AgentError {
         dir.display()
     )]
     OtherCluster { dir: PathBuf },
+    #[error(
+        "another kubelet uses this machine, because {} exists: remove that node first, with `kubeadm reset` or \
+         `roadstead node leave`",
+        file.display()
+    )]
+    OtherKubelet { file: PathBuf },
+    #[error("failed to mount the node's directory on {}", path.display())]
+    StockPath {
+        path: PathBuf,
+        #[source]
+        cause: io::Error,
+    },
     #[error("a token alone cannot verify the server: also pass --discovery-token-ca-cert-hash or --ca-file")]
     NoTrust,
     #[error("{server} is not reachable")]

@@ -16,6 +16,7 @@ mod companion;
 mod config;
 mod drain;
 mod join;
+mod kubelet_dirs;
 mod leave;
 mod local_machine;
 mod lock;

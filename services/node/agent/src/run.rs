@@ -24,6 +24,7 @@ use tracing::{info, warn};
 use crate::certificates::{self, CurrentCertificates};
 use crate::config::{AgentError, NodeConfig};
 use crate::join;
+use crate::kubelet_dirs;
 use crate::local_machine;
 use crate::lock::DataDirLock;
 use crate::network;
@@ -235,6 +236,7 @@ impl NodeAgent {
             warn!(error = %base_error::chain(&error), "only pods in the host network can start");
         }
         cgroups::prepare(&config.cgroup_root())?;
+        kubelet_dirs::mount(&config)?;
 
         let target = config.server_target()?;
         let (credentials, containerd) =
@@ -456,10 +458,12 @@ pub(crate) async fn stop_node_processes(config: &NodeConfig) -> Result<(), Agent
 
 /// Kills containerd and its containers, and releases their mounts and addresses. Returns the number of processes.
 pub(crate) async fn clean_up_runtime(config: &NodeConfig) -> usize {
+    kubelet_dirs::unmount(config);
+
     let runtime = containerd_config(config);
     // Do not unmount everything in the kubelet's directory, because a disk for local-path volumes may be
     // mounted there.
-    let [pods, staged] = ["kubelet/pods", "kubelet/plugins"].map(|name| config.data_dir.join(name));
+    let [pods, staged] = ["pods", "plugins"].map(|name| kubelet_dirs::backing_dir(config).join(name));
     let dirs = [pods, staged, runtime.state.clone(), runtime.root.clone()];
     let dirs: Vec<&Path> = dirs.iter().map(PathBuf::as_path).collect();
     let killed = node_runtime::clean_up_runtime(&runtime.socket, &dirs).await.unwrap_or_else(|error| {
@@ -514,7 +518,9 @@ fn kubelet_config(
 
     node_kubelet::KubeletConfig {
         node_name: config.name.clone(),
-        root_dir: config.data_dir.join("kubelet"),
+        root_dir: stock_paths::KUBELET_DIR.into(),
+        backing_dir: Some(kubelet_dirs::backing_dir(config)),
+        logs_dir: stock_paths::LOGS_DIR.into(),
         client,
         cri_socket: containerd.socket().to_path_buf(),
         cgroup_root: config.cgroup_root(),

@@ -2,11 +2,11 @@
 
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicI64;
 use std::time::Duration;
 
-use node_volumes::host_path::{STOCK_ROOT, translate_stock_path};
 use rustix::fs::{Mode, OFlags};
 use tonic::transport::{Channel, Endpoint};
 
@@ -26,8 +26,11 @@ pub(crate) struct CsiDriver {
     pub volume_limit: AtomicI64,
     pub capabilities: Vec<Capability>,
     socket: PathBuf,
-    /// The kubelet's directory, if the driver's container mounts it at [`STOCK_ROOT`].
-    mapped_root: Option<PathBuf>,
+    /// The kubelet's directory.
+    root: PathBuf,
+    /// The path of `root` in the driver's endpoint. A bind mount gives the directory a second path, and the driver's
+    /// container mounts only the one that it was configured with.
+    root_in_container: PathBuf,
 }
 
 /// A gRPC connection to a plug-in's Unix socket. The socket is addressed through a file descriptor, because
@@ -40,7 +43,7 @@ pub struct PluginConnection {
 impl CsiDriver {
     /// Queries the node info and capabilities of the driver at `endpoint`.
     pub async fn query(root: &Path, name: &str, endpoint: &Path) -> Result<CsiDriver, CsiError> {
-        let socket = translate_stock_path(root, endpoint);
+        let socket = endpoint.to_owned();
         let connection = PluginConnection::open(&socket)?;
         let mut client = connection.node_client();
         let info =
@@ -48,9 +51,16 @@ impl CsiDriver {
         let response = client.node_get_capabilities(Empty {}).await;
         let offered = response.map_err(CsiError::for_call("NodeGetCapabilities"))?.into_inner().capabilities;
         let capabilities = offered.iter().filter_map(|capability| Some(capability.rpc?.r#type())).collect();
-        let mapped_root = (socket != endpoint).then(|| root.to_owned());
         let volume_limit = AtomicI64::new(info.max_volumes_per_node);
-        Ok(CsiDriver { name: name.to_owned(), info, volume_limit, capabilities, socket, mapped_root })
+        Ok(CsiDriver {
+            name: name.to_owned(),
+            info,
+            volume_limit,
+            capabilities,
+            socket,
+            root: root.to_owned(),
+            root_in_container: root_in_endpoint(root, endpoint).to_owned(),
+        })
     }
 
     pub fn supports(&self, capability: Capability) -> bool {
@@ -64,12 +74,17 @@ impl CsiDriver {
 
     /// Translates a host path to the path inside the driver's container.
     pub fn container_path(&self, path: &Path) -> String {
-        let relative = self.mapped_root.as_ref().and_then(|root| path.strip_prefix(root).ok());
-        relative
-            .map_or_else(|| path.to_owned(), |relative| Path::new(STOCK_ROOT).join(relative))
+        path.strip_prefix(&self.root)
+            .map_or_else(|_| path.to_owned(), |relative| self.root_in_container.join(relative))
             .display()
             .to_string()
     }
+}
+
+/// Returns the ancestor of `endpoint` that is the directory `root`, or `root` if there is none.
+fn root_in_endpoint<'a>(root: &'a Path, endpoint: &'a Path) -> &'a Path {
+    let id = |dir: &Path| dir.metadata().ok().map(|metadata| (metadata.dev(), metadata.ino()));
+    id(root).and_then(|root_id| endpoint.ancestors().find(|dir| id(dir) == Some(root_id))).unwrap_or(root)
 }
 
 impl PluginConnection {
@@ -100,5 +115,22 @@ impl PluginConnection {
     /// Returns a CSI node client, which is only usable while `self` is alive.
     pub(crate) fn node_client(&self) -> NodeClient<Channel> {
         NodeClient::new(self.channel())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_driver_gets_the_path_of_the_kubelets_directory_that_it_knows() {
+        let dir = tempfile::tempdir().unwrap();
+        let [root, alias] = ["root", "alias"].map(|name| dir.path().join(name));
+        std::fs::create_dir(&root).unwrap();
+        std::os::unix::fs::symlink(&root, &alias).unwrap();
+
+        for (parent, expected) in [(root.as_path(), &root), (&alias, &alias), (dir.path(), &root)] {
+            assert_eq!(root_in_endpoint(&root, &parent.join("plugins/disk/csi.sock")), expected);
+        }
     }
 }

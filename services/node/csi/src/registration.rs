@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use base_backoff::ExponentialBackoff;
-use node_volumes::host_path::translate_stock_path;
 use tokio::task::JoinSet;
 
 use crate::driver::{CsiDriver, PluginConnection};
@@ -148,8 +147,7 @@ impl CsiManager {
 
         let added = async {
             let endpoint = if info.endpoint.is_empty() { socket } else { Path::new(&info.endpoint) };
-            if let Some(added) = other_plugins.add(socket, &info, translate_stock_path(&self.root, endpoint))
-            {
+            if let Some(added) = other_plugins.add(socket, &info, endpoint.to_owned()) {
                 return added.map_err(CsiError::FailedPrecondition);
             }
 

@@ -11,7 +11,6 @@ use std::path::Path;
 
 use anyhow::{Context, Result, bail, ensure};
 use node_runtime::cri::{CdiDevice, ContainerConfig, Device, KeyValue, Mount};
-use node_volumes::host_path::translate_stock_path;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
@@ -24,8 +23,7 @@ pub const CDI_DIRS: [&str; 2] = ["/var/run/cdi", "/etc/cdi"];
 const MAX_SPEC_BYTES: u64 = 4 << 20;
 
 /// Applies a device plug-in's allocation response. The container's own variables and mounts take precedence.
-/// `root` is the kubelet's directory.
-pub fn apply(allocation: Allocation, root: &Path, config: &mut ContainerConfig) {
+pub fn apply(allocation: Allocation, config: &mut ContainerConfig) {
     for (key, value) in allocation.envs {
         if config.envs.iter().all(|existing| existing.key != key) {
             config.envs.push(KeyValue { key, value: value.into_bytes() });
@@ -34,10 +32,9 @@ pub fn apply(allocation: Allocation, root: &Path, config: &mut ContainerConfig) 
 
     for item in allocation.mounts {
         if config.mounts.iter().all(|existing| existing.container_path != item.container_path) {
-            let host_path = translate_stock_path(root, Path::new(&item.host_path)).display().to_string();
             config.mounts.push(Mount {
                 container_path: item.container_path,
-                host_path,
+                host_path: item.host_path,
                 readonly: item.read_only,
                 ..Mount::default()
             });

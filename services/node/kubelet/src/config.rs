@@ -19,8 +19,13 @@ pub const KUBELET_VERSION: &str = "v1.37.0";
 #[derive(Clone)]
 pub struct KubeletConfig {
     pub node_name: String,
-    /// The kubelet's directory, which contains `pods/` and `logs/`.
+    /// The kubelet's directory, which contains `pods/`. Plug-ins expect `/var/lib/kubelet`.
     pub root_dir: PathBuf,
+    /// The directory that is bind-mounted on `root_dir`, if mounts propagate between the two.
+    pub backing_dir: Option<PathBuf>,
+    /// The directory of the machine's logs, in which the kubelet writes `pods/` and `containers/`. Log collectors expect
+    /// `/var/log`.
+    pub logs_dir: PathBuf,
     /// API client that authenticates as `system:node:<node_name>`.
     pub client: kube::Client,
     /// containerd's socket.

@@ -120,9 +120,9 @@ impl Kubelet {
             metrics::create_error_counters();
             let credential_providers = images::providers::load(&config.root_dir, &config.pods)
                 .map_err(KubeletError::CredentialProviders)?;
-            let logs = config.root_dir.join("logs/pods");
+            let logs = config.logs_dir.join("pods");
             for path in
-                [config.root_dir.join("pods"), logs.clone(), config.root_dir.join(log_links::LINKS_DIR)]
+                [config.root_dir.join("pods"), logs.clone(), config.logs_dir.join(log_links::LINKS_DIR)]
             {
                 std::fs::create_dir_all(&path).map_err(|cause| KubeletError::Path { path, cause })?;
             }
@@ -181,7 +181,9 @@ impl Kubelet {
                 cluster,
                 source_watches: source_watches::SourceWatches::new(client.clone(), tasks.clone()),
                 events: events::EventRecorder::start(client, config.node_name.clone(), clock, &tasks),
-                volumes: VolumeManager::new(&config.root_dir).with_drivers(csi.clone()),
+                volumes: VolumeManager::new(&config.root_dir)
+                    .with_backing_dir(config.backing_dir.as_deref())
+                    .with_drivers(csi.clone()),
                 csi,
                 hardware,
                 pressure: Default::default(),

@@ -1,15 +1,19 @@
-//! Makes a node's private CNI directories and containerd socket appear where a stock node has them.
+//! Makes a node's private directories and containerd socket appear where a stock node has them.
 //!
-//! Translating hostPath volumes would not be enough: a CNI plug-in runs on the machine, and opens its own files
-//! by these paths. Files and sockets of the machine's other software are never hidden or replaced.
+//! Translating hostPath volumes would not be enough: CNI plug-ins and some CSI drivers run programs on the machine,
+//! which open files by these paths. The CNI files and sockets of the machine's other software are never hidden or
+//! replaced.
 
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 use std::{fs, io};
 
+use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use tokio::net::UnixStream;
 
+pub const KUBELET_DIR: &str = "/var/lib/kubelet";
+pub const LOGS_DIR: &str = "/var/log";
 pub const CNI_CONF_DIR: &str = "/etc/cni/net.d";
 pub const CNI_BIN_DIR: &str = "/opt/cni/bin";
 pub const CONTAINERD_SOCKET: &str = "/run/containerd/containerd.sock";
@@ -43,7 +47,44 @@ pub fn unmount_dir(own: &Path, stock: &Path) -> io::Result<()> {
     Ok(())
 }
 
-fn is_same_file(left: &Path, right: &Path) -> bool {
+/// Bind-mounts the directory `own` on `stock`, with the mounts below it, and creates both if necessary. From then on, a
+/// mount or unmount below either path also happens below the other. Files in `stock` are hidden.
+pub fn mirror_dir(own: &Path, stock: &Path) -> io::Result<()> {
+    let none = None::<&str>;
+    fs::create_dir_all(own)?;
+    fs::create_dir_all(stock)?;
+    if is_same_file(own, stock) {
+        return Ok(());
+    }
+
+    // The mount of an earlier node whose directory has been deleted cannot be covered.
+    if fs::metadata(stock)?.nlink() == 0 {
+        umount2(stock, MntFlags::MNT_DETACH)?;
+    }
+
+    // Only a shared mount propagates. systemd has already shared it, but a container or another init system may not have.
+    for dir in own.canonicalize()?.ancestors() {
+        match mount(none, dir, none, MsFlags::MS_SHARED, none) {
+            Ok(()) => break,
+            // This directory is not a mount point.
+            Err(Errno::EINVAL) => {}
+            Err(errno) => return Err(errno.into()),
+        }
+    }
+    Ok(mount(Some(own), stock, none, MsFlags::MS_BIND | MsFlags::MS_REC, none)?)
+}
+
+/// Undoes [`mirror_dir`], and keeps the mounts below `own`. Does nothing if `stock` shows another directory.
+pub fn unmirror_dir(own: &Path, stock: &Path) -> io::Result<()> {
+    if is_same_file(own, stock) && own.canonicalize()? != stock.canonicalize()? {
+        mount(None::<&str>, stock, None::<&str>, MsFlags::MS_SLAVE | MsFlags::MS_REC, None::<&str>)?;
+        umount2(stock, MntFlags::MNT_DETACH)?;
+    }
+    Ok(())
+}
+
+/// Returns true if both paths exist, and lead to one file or directory.
+pub fn is_same_file(left: &Path, right: &Path) -> bool {
     let id = |path: &Path| fs::metadata(path).ok().map(|metadata| (metadata.dev(), metadata.ino()));
     id(left).is_some_and(|left| Some(left) == id(right))
 }

@@ -18,7 +18,7 @@ mod device;
 pub mod disk;
 pub mod downward;
 mod expansion;
-pub mod host_path;
+mod host_path;
 mod huge_pages;
 mod mounted;
 mod mounts;
@@ -101,6 +101,8 @@ pub fn format_with_source(error: &VolumeError) -> String {
 pub struct VolumeManager {
     root: PathBuf,
     pods: PathBuf,
+    /// Another path of `pods`, which has a copy of each mount.
+    backing_pods: Option<PathBuf>,
     drivers: Option<Arc<dyn CsiMounter>>,
     /// Volumes that are set up, by pod UID.
     by_pod: Arc<Mutex<HashMap<String, PodVolumes>>>,
@@ -111,7 +113,20 @@ impl VolumeManager {
     pub fn new(root: &Path) -> VolumeManager {
         // The mount table contains only paths without symlinks.
         let root = root.canonicalize().unwrap_or_else(|_| root.to_owned());
-        VolumeManager { pods: root.join("pods"), root, drivers: None, by_pod: Arc::default() }
+        VolumeManager {
+            pods: root.join("pods"),
+            root,
+            backing_pods: None,
+            drivers: None,
+            by_pod: Arc::default(),
+        }
+    }
+
+    /// Names the directory that is bind-mounted on the kubelet's directory. The kernel repeats mounts there, but neither
+    /// changes of their propagation nor the unmounting of nested mounts.
+    pub fn with_backing_dir(self, dir: Option<&Path>) -> VolumeManager {
+        let backing_pods = dir.and_then(|dir| dir.canonicalize().ok()).map(|dir| dir.join("pods"));
+        VolumeManager { backing_pods, ..self }
     }
 
     /// Enables CSI volumes.
@@ -122,6 +137,10 @@ impl VolumeManager {
     /// Returns the directory that holds all of a pod's data on the node.
     pub fn pod_dir(&self, uid: &str) -> PathBuf {
         self.pods.join(uid)
+    }
+
+    fn backing_pod_dir(&self, uid: &str) -> Option<PathBuf> {
+        self.backing_pods.as_ref().map(|pods| pods.join(uid))
     }
 
     /// Creates the pod's volumes or updates their content. `now` decides whether tokens must be refreshed.
@@ -139,8 +158,11 @@ impl VolumeManager {
         Box::pin(async move {
             let uid = pod.metadata.uid.as_deref().unwrap_or_default();
             let dir = self.pod_dir(uid);
-            let empty_volumes =
-                || PodVolumes { root: self.root.clone(), pod_dir: dir.clone(), volumes: BTreeMap::new() };
+            let empty_volumes = || PodVolumes {
+                pod_dir: dir.clone(),
+                backing_pod_dir: self.backing_pod_dir(uid),
+                volumes: BTreeMap::new(),
+            };
             let mut mounted = self.mounted(uid).unwrap_or_else(empty_volumes);
             let mut errors = Vec::new();
             let volumes = pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
@@ -210,18 +232,10 @@ impl VolumeManager {
     pub fn tear_down(&self, uid: &str) -> io::Result<()> {
         let dir = self.pods.join(validate_segment(uid)?);
         self.by_pod.lock().remove(uid);
+        unmount_volumes(&dir)?;
+        self.backing_pod_dir(uid).map_or(Ok(()), |backing| unmount_volumes(&backing))?;
+
         let csi_dir = dir.join(CSI_DIR);
-        for point in mounts::mounted_below(&dir)? {
-            // It may have been unmounted together with its parent mount.
-            if point.starts_with(&csi_dir) || !mounts::is_mounted(&point)? {
-                continue;
-            }
-            if point.starts_with(dir.join(nfs::NFS_DIR)) {
-                nfs::unmount(&point)?;
-            } else {
-                mounts::unmount(&point)?;
-            }
-        }
         let plugin_dirs = fs::read_dir(dir.join("volumes")).into_iter().flatten().flatten();
         let plugin_dirs =
             plugin_dirs.map(|plugin_dir| plugin_dir.path()).filter(|plugin_dir| *plugin_dir != csi_dir);
@@ -270,6 +284,22 @@ impl VolumeManager {
         let names = entries.filter_map(Result::ok).filter_map(|entry| entry.file_name().into_string().ok());
         Ok(names.filter(|uid| !live.contains(uid)).collect())
     }
+}
+
+/// Unmounts everything in a pod's directory, except CSI volumes.
+fn unmount_volumes(pod_dir: &Path) -> io::Result<()> {
+    for point in mounts::mounted_below(pod_dir)? {
+        // It may have been unmounted together with its parent mount.
+        if point.starts_with(pod_dir.join(CSI_DIR)) || !mounts::is_mounted(&point)? {
+            continue;
+        }
+        if point.starts_with(pod_dir.join(nfs::NFS_DIR)) {
+            nfs::unmount(&point)?;
+        } else {
+            mounts::unmount(&point)?;
+        }
+    }
+    Ok(())
 }
 
 /// Checks that `name` is a single path segment, so that it cannot refer to the directory that it is joined

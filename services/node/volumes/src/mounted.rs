@@ -1,11 +1,11 @@
 //! Resolves a container's volume mounts to host paths.
 
 use std::collections::BTreeMap;
-use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
+use std::{fs, io};
 
-use crate::{VolumeError, access_with_timeout, device, file_error, host_path, mounts, subpath};
+use crate::{VolumeError, access_with_timeout, device, file_error, mounts, subpath};
 
 /// Maximum wait for a volume before a container starts. The start is retried, and the pod cannot be stopped
 /// in the meantime.
@@ -14,9 +14,9 @@ const ACCESS_TIMEOUT: Duration = Duration::from_secs(20);
 /// A pod's volumes, ready to be mounted into containers.
 #[derive(Debug, Clone, Default)]
 pub struct PodVolumes {
-    /// The kubelet's directory.
-    pub(crate) root: PathBuf,
     pub(crate) pod_dir: PathBuf,
+    /// Another path of `pod_dir`, which has a copy of each mount.
+    pub(crate) backing_pod_dir: Option<PathBuf>,
     pub(crate) volumes: BTreeMap<String, ReadyVolume>,
 }
 
@@ -139,21 +139,28 @@ impl PodVolumes {
         if sub_path.is_empty() && !request.recursive_read_only {
             return Ok(volume_path.clone());
         }
-        let target =
-            self.pod_dir.join("volume-subpaths").join(volume).join(container).join(index.to_string());
+
+        let in_pod_dir = Path::new("volume-subpaths").join(volume).join(container).join(index.to_string());
+        let target = self.pod_dir.join(&in_pod_dir);
+        let copy = self.backing_pod_dir.as_ref().map(|dir| dir.join(&in_pod_dir));
+        let copy_if_mounted = || copy.as_deref().filter(|copy| mounts::is_mounted(copy).unwrap_or(false));
         let mount_error = || file_error(volume, &format!("failed to mount subPath {sub_path:?}"));
-        let (base_dir, relative_path) =
-            host_path::translate_stock_sub_path(&self.root, volume_path, sub_path)
-                .unwrap_or_else(|| (volume_path.clone(), sub_path.to_owned()));
-        let relative_path = match kind {
-            VolumeKind::HostPath | VolumeKind::Local => {
-                subpath::resolve_links(&base_dir, &relative_path).unwrap_or(relative_path)
-            }
-            _ => relative_path,
+
+        // A restarted container gets the file that the path refers to now.
+        if mounts::is_mounted(&target).map_err(mount_error())? {
+            mounts::unmount(&target).map_err(mount_error())?;
+            copy_if_mounted().map_or(Ok(()), mounts::unmount).map_err(mount_error())?;
+            fs::remove_dir(&target).or_else(|_| fs::remove_file(&target)).map_err(mount_error())?;
+        }
+
+        let resolved = match kind {
+            VolumeKind::HostPath | VolumeKind::Local => subpath::resolve_links(volume_path, sub_path),
+            _ => None,
         };
-        subpath::bind(&base_dir, &relative_path, &target).map_err(mount_error())?;
+        subpath::bind(volume_path, resolved.as_deref().unwrap_or(sub_path), &target).map_err(mount_error())?;
         if !request.bidirectional {
             mounts::make_rslave(&target).map_err(mount_error())?;
+            copy_if_mounted().map_or(Ok(()), mounts::make_rslave).map_err(mount_error())?;
         }
         if request.recursive_read_only {
             mounts::make_read_only(&target)

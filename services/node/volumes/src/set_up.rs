@@ -85,8 +85,7 @@ impl VolumeSetUp<'_> {
 
         let marker = self.pod_dir.join(PREPARED_DIR).join(&volume.name);
         if let Some(source) = &volume.host_path {
-            return host_path::resolve_and_check(&self.volumes.root, &volume.name, source)
-                .map(host_path_volume);
+            return host_path::resolve_and_check(&volume.name, source).map(host_path_volume);
         }
         if let Some(source) = &volume.empty_dir {
             return self.set_up_empty_dir(source, marker).await;
@@ -219,7 +218,7 @@ impl VolumeSetUp<'_> {
                 (writable_volume(created.map_err(file_error(name, "failed to create directory"))?), true)
             }
             VolumeBacking::HostPath(source) => {
-                (host_path_volume(host_path::resolve_and_check(&self.volumes.root, name, source)?), false)
+                (host_path_volume(host_path::resolve_and_check(name, source)?), false)
             }
             VolumeBacking::Local(source) => (self.set_up_local(bound, source).await?, !bound.is_block()),
             VolumeBacking::Nfs(source) => {

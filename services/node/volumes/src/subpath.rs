@@ -18,11 +18,6 @@ use crate::mounts;
 /// Bind-mounts `sub_path` of the volume at `volume` to `target`. Missing directories are created with the
 /// volume's mode.
 pub fn bind(volume: &Path, sub_path: &str, target: &Path) -> io::Result<()> {
-    // A restarted container gets the file that the path refers to now.
-    if mounts::is_mounted(target)? {
-        mounts::unmount(target)?;
-        fs::remove_dir(target).or_else(|_| fs::remove_file(target))?;
-    }
     let root = openat(CWD, volume, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
     let source_fd = if sub_path.is_empty() { root } else { open_or_create(&root, sub_path)? };
     if let Some(parent) = target.parent() {

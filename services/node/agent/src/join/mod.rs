@@ -71,9 +71,9 @@ pub struct JoinOptions {
 /// stored.
 ///
 /// # Errors
-/// Fails if the name is invalid or taken, the machine does not meet the requirements, the server cannot be
-/// reached or verified, the token is rejected, the clock is skewed, or the CSR is denied or not approved in
-/// time.
+/// Fails if the name is invalid or taken, the machine does not meet the requirements or has another kubelet, the
+/// server cannot be reached or verified, the token is rejected, the clock is skewed, or the CSR is denied or not
+/// approved in time.
 pub fn join(options: JoinOptions) -> BoxFuture<'static, Result<NodeConfig, AgentError>> {
     Box::pin(async move {
         // Validate locally first, so that the cluster never sees a node that could not run.
@@ -103,6 +103,7 @@ pub fn join(options: JoinOptions) -> BoxFuture<'static, Result<NodeConfig, Agent
         let target = config.server_target()?;
         node_network::cni::check_plugins(&config.cni_bin_dir)?;
         node_network::cni::check_conf_dir(&crate::network::conf_dir(&config))?;
+        crate::kubelet_dirs::check(&config)?;
         load_or_bootstrap(&config, &target).await?;
 
         // Do not store the token, because it could be used to join more nodes.

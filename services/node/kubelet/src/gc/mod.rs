@@ -66,7 +66,7 @@ pub async fn run(kubelet: Arc<KubeletContext>, pods: PodManager) {
                 "failed to remove directories of deleted pods"
             );
         }
-        if let Err(error) = log_links::sync_links(&kubelet.config.root_dir, &pods) {
+        if let Err(error) = log_links::sync_links(&kubelet.config.logs_dir, &pods) {
             tracing::warn!(error = %base_error::chain(&error), "failed to remove dangling log symlinks");
         }
 

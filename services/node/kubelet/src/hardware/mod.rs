@@ -131,7 +131,7 @@ pub async fn configure_container(
         hardware.plugins.pre_start(resource, ids).await?;
     }
     for allocation in allocations {
-        edits::apply(allocation, &kubelet.config.root_dir, config);
+        edits::apply(allocation, config);
     }
     config
         .cdi_devices

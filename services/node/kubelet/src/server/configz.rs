@@ -28,7 +28,7 @@ pub fn render(config: &KubeletConfig) -> Value {
         "failSwapOn": false,
         "maxPods": config.capacity.pods,
         "memorySwap": { "swapBehavior": config.pods.swap_behavior },
-        "podLogsDir": config.root_dir.join("logs/pods").to_string_lossy(),
+        "podLogsDir": config.logs_dir.join("pods").to_string_lossy(),
         "resolvConf": config.resolv_conf.to_string_lossy(),
         "serializeImagePulls": config.pods.max_parallel_image_pulls.get() == 1,
         "staticPodPath": config.root_dir.join(&config.pods.static_pod_path).to_string_lossy(),

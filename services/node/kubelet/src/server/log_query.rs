@@ -5,7 +5,7 @@
 //! Upstream: `pkg/kubelet/kubelet_server_journal.go`.
 
 use std::io::{self, Cursor};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
@@ -14,7 +14,6 @@ use axum::response::Response;
 use futures::StreamExt;
 use http::StatusCode;
 use jiff::Timestamp;
-use node_volumes::host_path::STOCK_LOGS;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::process::Command;
 use tokio_util::io::ReaderStream;
@@ -112,7 +111,11 @@ fn not_acceptable(message: &str) -> QueryError {
 }
 
 /// Serves the journal if it has all the services. Otherwise serves the log files of those that it lacks.
-pub(super) async fn serve_services(mut names: Vec<String>, filters: Vec<String>) -> Response {
+pub(super) async fn serve_services(
+    logs_dir: PathBuf,
+    mut names: Vec<String>,
+    filters: Vec<String>,
+) -> Response {
     // A machine without systemd has no `journalctl`, and so no units.
     let listing =
         tokio::time::timeout(JOURNAL_TIMEOUT, journalctl().arg("--field=_SYSTEMD_UNIT").output()).await;
@@ -129,7 +132,7 @@ pub(super) async fn serve_services(mut names: Vec<String>, filters: Vec<String>)
             format!("options apply only to the journal, which has no entries of {}\n", names.join(", "));
         return node_logs::plain_text(Body::from(message));
     }
-    match tokio::task::spawn_blocking(move || stream_files(Path::new(STOCK_LOGS), &names)).await {
+    match tokio::task::spawn_blocking(move || stream_files(&logs_dir, &names)).await {
         Ok(body) => node_logs::plain_text(body),
         Err(error) => internal_error(&error),
     }

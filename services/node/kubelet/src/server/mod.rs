@@ -270,12 +270,12 @@ async fn node_log(
         Ok(None) => path.map(|Path(path)| path).unwrap_or_default(),
         Ok(Some(LogQuery::File(path))) => path,
         Ok(Some(LogQuery::Services { names, filters })) => {
-            return log_query::serve_services(names, filters).await;
+            return log_query::serve_services(app.kubelet.config.logs_dir.clone(), names, filters).await;
         }
         Err(error) => return error.into_response(),
     };
     let range = headers.get("range").and_then(|value| value.to_str().ok()).unwrap_or_default().to_owned();
-    node_logs::serve(app.kubelet.config.root_dir.clone(), path, range).await
+    node_logs::serve(app.kubelet.config.logs_dir.clone(), path, range).await
 }
 
 async fn summary(State(app): State<ServerState>, RawQuery(query): RawQuery) -> Response {

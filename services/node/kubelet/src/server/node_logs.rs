@@ -14,7 +14,6 @@ use std::path::{Path, PathBuf};
 use axum::body::Body;
 use axum::response::{Html, IntoResponse, Redirect, Response};
 use http::StatusCode;
-use node_volumes::host_path::{LOG_DIRS, STOCK_LOGS};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use tokio::io::AsyncReadExt;
 use tokio_util::io::ReaderStream;
@@ -27,16 +26,14 @@ const MAX_LISTED_NAMES: usize = 10_000;
 /// The result is also safe in HTML.
 const ESCAPED_IN_NAME: &AsciiSet = &NON_ALPHANUMERIC.remove(b'.').remove(b'-').remove(b'_');
 
-/// Serves the file or directory at `path`, which is relative to `/logs/`. `root_dir` is the kubelet's directory.
+/// Serves the file or directory at `path`, which is relative to `/logs/`. `root` has the machine's logs.
 /// `range` is the request's Range header, or empty.
-pub async fn serve(root_dir: PathBuf, path: String, range: String) -> Response {
-    let respond = move || respond(Path::new(STOCK_LOGS), &root_dir.join("logs"), &path, &range);
+pub async fn serve(root: PathBuf, path: String, range: String) -> Response {
+    let respond = move || respond(&root, &path, &range);
     tokio::task::spawn_blocking(respond).await.unwrap_or_else(|error| super::internal_error(&error))
 }
 
-fn respond(machine_logs: &Path, container_logs: &Path, path: &str, range: &str) -> Response {
-    let is_container_log = path.split('/').next().is_some_and(|first| LOG_DIRS.contains(&first));
-    let root = if is_container_log { container_logs } else { machine_logs };
+fn respond(root: &Path, path: &str, range: &str) -> Response {
     let response = if path.is_empty() || path.ends_with('/') {
         list(root, path).map(|page| Html(page).into_response())
     } else if pod_file::read_dir(root, path).is_ok() {
@@ -83,9 +80,6 @@ fn parse_range(header: &str, size: u64) -> Option<Range<u64>> {
 
 fn list(root: &Path, path: &str) -> io::Result<String> {
     let mut names = BTreeSet::new();
-    if path.is_empty() {
-        names.extend(LOG_DIRS.map(|dir| format!("{dir}/")));
-    }
     for entry in pod_file::read_dir(root, &format!("./{path}"))?.flatten().take(MAX_LISTED_NAMES) {
         let slash = if entry.file_type().is_ok_and(|kind| kind.is_dir()) { "/" } else { "" };
         let name = entry.file_name().to_string_lossy().into_owned();
@@ -106,15 +100,15 @@ mod tests {
     async fn serves_only_files_within_the_log_directories() {
         let dir = tempfile::tempdir().unwrap();
         let at = |path: &str| dir.path().join(path);
-        for path in ["log/apt", "own/pods", "own/containers"] {
+        for path in ["log/apt", "log/pods", "log/containers"] {
             fs::create_dir_all(at(path)).unwrap();
         }
-        for (path, text) in [("key", "secret"), ("log/<b>", "booted"), ("own/pods/0.log", "ahoy")] {
+        for (path, text) in [("key", "secret"), ("log/<b>", "booted"), ("log/pods/0.log", "ahoy")] {
             fs::write(at(path), text).unwrap();
         }
-        symlink("../pods/0.log", at("own/containers/web.log")).unwrap();
+        symlink("../pods/0.log", at("log/containers/web.log")).unwrap();
         symlink(at("key"), at("log/absolute")).unwrap();
-        symlink("../..", at("own/pods/up")).unwrap();
+        symlink("../..", at("log/pods/up")).unwrap();
 
         let absolute_path = at("key").display().to_string();
         for (path, expected_code, expected_text) in [
@@ -130,7 +124,7 @@ mod tests {
             ("absolute", 404, ""),
             (absolute_path.as_str(), 404, ""),
         ] {
-            let response = respond(&at("log"), &at("own"), path, "");
+            let response = respond(&at("log"), path, "");
             assert_eq!(response.status().as_u16(), expected_code, "{path}");
             let body = axum::body::to_bytes(response.into_body(), usize::MAX).await.unwrap();
             assert!(String::from_utf8_lossy(&body).contains(expected_text), "{path}: {body:?}");
@@ -149,7 +143,7 @@ mod tests {
             ("bytes=6-", "416 [bytes */6] "),
             ("bytes=0-1,3-4", "200 [] abcdef"),
         ] {
-            let (head, body) = respond(dir.path(), dir.path(), "log", range).into_parts();
+            let (head, body) = respond(dir.path(), "log", range).into_parts();
             let header = head.headers.get("content-range").map_or("", |value| value.to_str().unwrap());
             let body = axum::body::to_bytes(body, usize::MAX).await.unwrap();
             assert_eq!(

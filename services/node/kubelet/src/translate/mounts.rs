@@ -2,11 +2,14 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::path::Path;
 
 use k8s_openapi::api::core::v1::{Container, VolumeMount};
 use node_runtime::cri::{Device, Mount, MountPropagation};
 use node_volumes::{MountRequest, PodVolumes, format_with_source};
 
+use crate::config::KubeletConfig;
+use crate::log_links::LINKS_DIR;
 use crate::translate::container::ContainerStart;
 use crate::translate::env::expand;
 
@@ -21,6 +24,38 @@ pub fn mounts(start: &ContainerStart<'_>, message_path: &str) -> Vec<Mount> {
         }
     }
     mounts
+}
+
+/// Mounts the kubelet's directory and the log directories read-only wherever a read-only hostPath, such as `/var/log`,
+/// contains them. Unlike on a stock node, they are mounts of their own, which `readOnly` would leave writable.
+pub fn keep_read_only(config: &KubeletConfig, start: &ContainerStart<'_>, mounts: &mut Vec<Mount>) {
+    let dirs = [config.root_dir.clone(), config.logs_dir.join("pods"), config.logs_dir.join(LINKS_DIR)];
+    for (requested, parent) in start.container.volume_mounts.iter().flatten().zip(&start.volume_mounts) {
+        let Ok(volume) = start.mounted.volume(&requested.name) else { continue };
+        // Below a bidirectional mount, further mounts would propagate to the host and outlive the container.
+        let is_bidirectional = parent.propagation() == MountPropagation::PropagationBidirectional;
+        if !parent.readonly || is_bidirectional || is_recursive_read_only(requested) {
+            continue;
+        }
+
+        let Ok(sub_path) = sub_path(requested, start.environment) else { continue };
+        let parent_path = Path::new(&parent.container_path);
+        for dir in &dirs {
+            let Ok(relative) = dir.strip_prefix(volume.path.join(&sub_path)) else { continue };
+            let path = parent_path.join(relative);
+            let is_covered = mounts.iter().any(|other| {
+                path.starts_with(&other.container_path) && !parent_path.starts_with(&other.container_path)
+            });
+            if path != parent_path && !is_covered && dir.canonicalize().is_ok_and(|real| real == *dir) {
+                let [container_path, host_path] = [&path, dir].map(|path| path.display().to_string());
+                mounts.push(Mount { container_path, host_path, ..parent.clone() });
+            }
+        }
+    }
+}
+
+fn is_recursive_read_only(requested: &VolumeMount) -> bool {
+    matches!(requested.recursive_read_only.as_deref(), Some("Enabled" | "IfPossible"))
 }
 
 /// The container's raw block volumes.
@@ -71,10 +106,7 @@ pub async fn volume_mounts(
             container: &container.name,
             index,
             bidirectional: propagation == MountPropagation::PropagationBidirectional,
-            recursive_read_only: matches!(
-                requested.recursive_read_only.as_deref(),
-                Some("Enabled" | "IfPossible")
-            ),
+            recursive_read_only: is_recursive_read_only(requested),
         };
 
         let host_path = mounted.resolve(request).await.map_err(|error| format_with_source(&error))?;

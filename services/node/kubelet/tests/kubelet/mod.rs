@@ -281,6 +281,8 @@ fn config(dir: &Path, cluster: &FakeApi, ca: &Ca) -> KubeletConfig {
     KubeletConfig {
         node_name: "n1".into(),
         root_dir: dir.join("kubelet"),
+        backing_dir: None,
+        logs_dir: dir.join("kubelet/logs"),
         client: cluster.client(),
         cri_socket: dir.join("containerd.sock"),
         cgroup_root: CGROUPS.into(),

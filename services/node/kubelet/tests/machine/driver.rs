@@ -1,5 +1,5 @@
-//! A CSI driver whose disks are directories. Like a driver in a container, it sees the kubelet's directory
-//! only as `/var/lib/kubelet`.
+//! A CSI driver whose disks are directories. Like Trident, it mounts them on the machine itself, at the paths that it
+//! receives.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -24,7 +24,6 @@ type RpcResult<T> = Result<Response<T>, Status>;
 
 #[derive(Default)]
 pub struct FakeCsiDriver {
-    root: PathBuf,
     disks: PathBuf,
     /// If set, unpublish reports success without unmounting.
     pub skip_unpublish: AtomicBool,
@@ -39,8 +38,7 @@ pub struct FakeCsiDriver {
 
 impl FakeCsiDriver {
     pub fn serve(root: &Path, disks: &Path) -> Arc<FakeCsiDriver> {
-        let driver =
-            Arc::new(FakeCsiDriver { root: root.into(), disks: disks.into(), ..FakeCsiDriver::default() });
+        let driver = Arc::new(FakeCsiDriver { disks: disks.into(), ..FakeCsiDriver::default() });
         fs::create_dir_all(root.join(SOCKET).parent().unwrap()).unwrap();
         let listener = UnixListener::bind(root.join(SOCKET)).unwrap();
         let incoming = futures::stream::poll_fn(move |cx| {
@@ -65,7 +63,8 @@ impl FakeCsiDriver {
     }
 
     fn path(&self, driver_path: &str) -> PathBuf {
-        self.root.join(driver_path.strip_prefix("/var/lib/kubelet/").unwrap())
+        assert!(driver_path.starts_with("/var/lib/kubelet/"), "{driver_path}");
+        driver_path.into()
     }
 
     fn bind(&self, source: &Path, target: &str) {

@@ -13,6 +13,7 @@ use http::Method;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sys::statvfs::statvfs;
 use node_kubelet::{CgroupManager, Kubelet, KubeletConfig, NodeCapacity, ServingConfig};
+use node_network::stock_paths::{KUBELET_DIR, LOGS_DIR, mirror_dir};
 use node_runtime::{Containerd, ContainerdConfig, CriClient, clean_up_runtime, images};
 use serde_json::{Value, json};
 
@@ -230,6 +231,11 @@ fn mount_disk(dir: &Path) -> PathBuf {
     // Otherwise the mounts of pods would also appear below the source.
     mount(None::<&str>, &target, None::<&str>, MsFlags::MS_PRIVATE, None::<&str>).unwrap();
     mount(None::<&str>, &target, None::<&str>, MsFlags::MS_SHARED, None::<&str>).unwrap();
+
+    mirror_dir(&target, Path::new(KUBELET_DIR)).unwrap();
+    for name in ["pods", "containers"] {
+        mirror_dir(&target.join("logs").join(name), &Path::new(LOGS_DIR).join(name)).unwrap();
+    }
     disk
 }
 
@@ -294,7 +300,9 @@ async fn config(fleet: &TestFleet, dir: &Path, ca: &Ca) -> KubeletConfig {
 
     KubeletConfig {
         node_name: "n1".into(),
-        root_dir: dir.join("kubelet"),
+        root_dir: KUBELET_DIR.into(),
+        backing_dir: Some(dir.join("kubelet")),
+        logs_dir: LOGS_DIR.into(),
         client: client.try_into().unwrap(),
         cri_socket: dir.join("containerd.sock"),
         cgroup_root: format!("/roadstead-test-{}", dir.file_name().unwrap().display()),

@@ -151,11 +151,7 @@ pub async fn a_collector_finds_logs_in_var_log(rig: &NodeRig) {
     })
     .await;
     assert!(rig.sh("collector", "touch /var/log/pods/x").await.contains("Read-only"));
-    assert_eq!(
-        std::fs::read_dir("/var/log/pods").unwrap().count(),
-        0,
-        "the host's own directory stays empty"
-    );
+    assert!(std::fs::read_to_string(format!("/var/log/{link}")).unwrap().contains("stdout F ahoy"));
 
     assert!(get(rig, API_SERVER, &format!("/logs/{link}")).await.1.contains("stdout F ahoy"));
     assert_eq!(get(rig, API_SERVER, "/logs/?query=/syslog").await, (200, "booted".to_owned()));

@@ -71,7 +71,7 @@ pub async fn start(
         worker.state.lock().record_created(&id, pod, &container, previous_exit_at);
         kubelet.cri.start_container(&id).await.map_err(|error| ("RunContainerError", error.message))?;
         record_event(EventType::Normal, "Started", "Container started");
-        log_links::link(&kubelet.config.root_dir, pod, name, attempt, &id);
+        log_links::link(&kubelet.config.logs_dir, pod, name, attempt, &id);
         hardware::on_container_started(&kubelet, pool).await;
         Ok::<_, (&str, String)>(id)
     };
@@ -166,8 +166,7 @@ async fn configure(
         host: kubelet.host_resources(pod),
     };
     let mut config = container::config(&start)?;
-    log_links::add_mounts(&kubelet.config.root_dir, &start, &mut config.mounts)
-        .map_err(|cause| format!("failed to create the log directories in /var/log: {cause}"))?;
+    crate::translate::mounts::keep_read_only(&kubelet.config, &start, &mut config.mounts);
     // Use ID-mapped mounts, so that file owners inside the pod match those on disk.
     let user_namespace = user_namespace.unwrap_or_default();
     for mount in &mut config.mounts {

@@ -1,0 +1,67 @@
+//! Mounts the kubelet's directory and the container logs at the paths of a stock node.
+//!
+//! The files stay in the data directory. An update from 0.1.0 therefore moves nothing, and the containers that mount the
+//! old paths, as well as an agent that is rolled back, see the same files and mounts.
+
+use std::path::{Path, PathBuf};
+
+use node_network::stock_paths::{self, KUBELET_DIR, LOGS_DIR};
+use tracing::warn;
+
+use crate::config::{AgentError, NodeConfig};
+
+/// Entries that only a kubelet or kubeadm creates in the kubelet's directory.
+const KUBELET_FILES: [&str; 3] = ["pod-resources", "cpu_manager_state", "config.yaml"];
+
+/// Returns the directory that is mounted on [`KUBELET_DIR`].
+pub fn backing_dir(config: &NodeConfig) -> PathBuf {
+    config.data_dir.join("kubelet")
+}
+
+/// Returns each of the node's directories with its stock path.
+fn own_and_stock_paths(config: &NodeConfig) -> [(PathBuf, PathBuf); 3] {
+    let own = backing_dir(config);
+    let logs = |name: &str| (own.join("logs").join(name), Path::new(LOGS_DIR).join(name));
+    [(own.clone(), KUBELET_DIR.into()), logs("pods"), logs("containers")]
+}
+
+/// Returns true if the machine's programs would no longer see their files in [`KUBELET_DIR`] after [`mount`].
+fn hides_files(config: &NodeConfig) -> bool {
+    let stock = Path::new(KUBELET_DIR);
+    !config.own_namespaces
+        && !stock_paths::is_same_file(&backing_dir(config), stock)
+        && stock.read_dir().is_ok_and(|mut entries| entries.next().is_some())
+}
+
+/// Returns `OtherKubelet` if a stock kubelet or another node of this machine uses [`KUBELET_DIR`].
+pub fn check(config: &NodeConfig) -> Result<(), AgentError> {
+    let mut files = KUBELET_FILES.iter().map(|name| Path::new(KUBELET_DIR).join(name));
+    match files.find(|path| path.exists()) {
+        Some(file) if hides_files(config) => Err(AgentError::OtherKubelet { file }),
+        _ => Ok(()),
+    }
+}
+
+/// Mounts the directories, unless an earlier agent has.
+///
+/// # Errors
+/// `OtherKubelet`, or `StockPath` if a mount fails. The node must not run then: a CSI driver would mount volumes where
+/// the kubelet does not see them, and pods would write to the node's disk.
+pub fn mount(config: &NodeConfig) -> Result<(), AgentError> {
+    check(config)?;
+    if hides_files(config) {
+        warn!(dir = %backing_dir(config).display(), "the kubelet's directory hides the files in {KUBELET_DIR}");
+    }
+    own_and_stock_paths(config).into_iter().try_for_each(|(own, path)| {
+        stock_paths::mirror_dir(&own, &path).map_err(|cause| AgentError::StockPath { path, cause })
+    })
+}
+
+/// Undoes [`mount`]. Failures are logged.
+pub fn unmount(config: &NodeConfig) {
+    for (own, stock) in own_and_stock_paths(config) {
+        if let Err(error) = stock_paths::unmirror_dir(&own, &stock) {
+            warn!(error = %base_error::chain(&error), "failed to unmount {}", stock.display());
+        }
+    }
+}
