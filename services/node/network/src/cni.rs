@@ -8,7 +8,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::Subnet;
 
@@ -55,7 +55,8 @@ pub fn check_plugins(bin_dir: &Path) -> Result<(), CniError> {
     missing.map_or(Ok(()), |plugin| Err(CniError::MissingPlugin { plugin, dir: bin_dir.to_path_buf() }))
 }
 
-/// Writes the configuration file atomically, unless it already has the desired content.
+/// Writes the configuration file atomically, unless it already has the desired content. Plug-ins that others have
+/// added to the file, as Istio and Linkerd do, stay behind the built-in ones.
 ///
 /// # Errors
 /// Returns `MissingPlugin` if a plug-in is not installed, and `Write` if the file cannot be written.
@@ -63,15 +64,36 @@ pub fn write(config: &CniConfig) -> Result<(), CniError> {
     check_plugins(&config.bin_dir)?;
     let path = config.conf_dir.join(FILE);
     let write_error = |cause| CniError::Write { path: path.clone(), cause };
-    let text = render(config);
-    if std::fs::read_to_string(&path).is_ok_and(|existing| existing == text) {
+
+    let existing: Value =
+        std::fs::read(&path).ok().and_then(|text| serde_json::from_slice(&text).ok()).unwrap_or_default();
+    let desired = with_other_plugins(render(config), &existing);
+    if desired == existing {
         return Ok(());
     }
+
+    let text = format!("{desired:#}\n");
     std::fs::create_dir_all(&config.conf_dir).map_err(write_error)?;
     std::fs::create_dir_all(&config.state_dir).map_err(write_error)?;
     let temp_path = config.conf_dir.join(".roadstead.draft");
     std::fs::write(&temp_path, text).map_err(write_error)?;
     base_files::rename_durably(&temp_path, &path).map_err(write_error)
+}
+
+/// Appends the plug-ins of the configuration `existing` that `built_in` does not replace.
+fn with_other_plugins(mut built_in: Value, existing: &Value) -> Value {
+    let mut others = existing["plugins"].as_array().cloned().unwrap_or_default();
+    others.retain(|plugin| plugin["type"].is_string());
+
+    if let Some(plugins) = built_in["plugins"].as_array_mut() {
+        for plugin in plugins.iter() {
+            if let Some(index) = others.iter().position(|other| other["type"] == plugin["type"]) {
+                others.remove(index);
+            }
+        }
+        plugins.extend(others);
+    }
+    built_in
 }
 
 /// Returns the path of the file that [`write()`] creates.
@@ -104,8 +126,7 @@ pub fn check_conf_dir(conf_dir: &Path) -> Result<(), CniError> {
     let Some(first_file) = active_file(conf_dir).filter(|file| !file.ends_with(FILE)) else { return Ok(()) };
     let invalid_error = |reason: String| CniError::Invalid { path: first_file.clone(), reason };
     let text = std::fs::read_to_string(&first_file).map_err(|error| invalid_error(error.to_string()))?;
-    let parsed: serde_json::Value =
-        serde_json::from_str(&text).map_err(|error| invalid_error(error.to_string()))?;
+    let parsed: Value = serde_json::from_str(&text).map_err(|error| invalid_error(error.to_string()))?;
     let has_plugins = parsed["plugins"].as_array().is_some_and(|list| !list.is_empty());
     if has_plugins || parsed["type"].is_string() {
         Ok(())
@@ -122,7 +143,7 @@ pub fn clear_address_allocations(state_dir: &Path) -> io::Result<()> {
     }
 }
 
-fn render(config: &CniConfig) -> String {
+fn render(config: &CniConfig) -> Value {
     let ranges: Vec<_> =
         config.pod_cidrs.iter().map(|cidr| json!([{ "subnet": cidr.to_string() }])).collect();
     let routes: Vec<_> = config
@@ -162,7 +183,7 @@ fn render(config: &CniConfig) -> String {
         plugins.splice(..0, [json!({ "type": "loopback" }), tuning]);
     }
 
-    format!("{conf:#}\n")
+    conf
 }
 
 #[cfg(test)]
@@ -189,6 +210,33 @@ mod tests {
     }
 
     #[test]
+    fn a_plugin_that_another_program_appends_is_kept() {
+        let dir = tempfile::tempdir().unwrap();
+        for plugin in PLUGINS {
+            std::fs::write(dir.path().join(plugin), "").unwrap();
+        }
+        let config = CniConfig {
+            conf_dir: dir.path().into(),
+            bin_dir: dir.path().into(),
+            state_dir: dir.path().into(),
+            pod_cidrs: vec!["10.244.1.0/24".parse().unwrap()],
+            mtu: 1450,
+        };
+        let path = config_path(dir.path());
+        let mut appended = render(&config);
+        appended["plugins"].as_array_mut().unwrap().push(json!({"type": "istio-cni", "log_level": "info"}));
+        std::fs::write(&path, appended.to_string()).unwrap();
+
+        // The other program may watch the file, so it is not even formatted again.
+        write(&config).unwrap();
+        assert_eq!(std::fs::read_to_string(&path).unwrap(), appended.to_string());
+
+        write(&CniConfig { mtu: 1400, ..config }).unwrap();
+        appended["plugins"][0]["mtu"] = json!(1400);
+        assert_eq!(serde_json::from_slice::<Value>(&std::fs::read(&path).unwrap()).unwrap(), appended);
+    }
+
+    #[test]
     fn both_families_get_a_range_and_a_default_route() {
         let config = CniConfig {
             conf_dir: "/c".into(),
@@ -197,7 +245,7 @@ mod tests {
             pod_cidrs: vec!["10.244.1.0/24".parse().unwrap(), "fd00:1::/64".parse().unwrap()],
             mtu: 1450,
         };
-        let conf: serde_json::Value = serde_json::from_str(&render(&config)).unwrap();
+        let conf = render(&config);
         let ptp = &conf["plugins"][0];
         assert_eq!(ptp["mtu"], 1450);
         assert_eq!(ptp["ipam"]["ranges"], json!([[{"subnet":"10.244.1.0/24"}], [{"subnet":"fd00:1::/64"}]]));
