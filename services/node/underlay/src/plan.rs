@@ -235,10 +235,14 @@ fn render_rules(
     // A pod (`ptp` names its link `veth*`) may send only from its own address. This is checked before the
     // packet can affect a tracked connection. Other sources are checked later, because a reply to a node may
     // arrive on another path.
+    //
+    // For a pod with a host port, `portmap` sets `route_localnet`, with which the pod could reach the node's loopback
+    // addresses (CVE-2020-8558). Replies to the node get such an address only after this chain.
     format!(
         "{}table inet {TABLE} {{\n\
          chain postrouting {{ type nat hook postrouting priority srcnat;\n{masquerade}}}\n\
          chain from-pods {{ type filter hook prerouting priority raw;\n\
+         iifname \"veth*\" ip daddr 127.0.0.0/8 counter drop\n\
          iifname \"veth*\" fib saddr . iif oif missing counter drop\n}}\n\
          chain from-nodes {{\nct status dnat drop\niif lo accept\n{from_nodes}drop\n}}\n\
          chain prerouting {{ type filter hook prerouting priority filter;\n\

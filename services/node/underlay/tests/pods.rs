@@ -332,6 +332,27 @@ fn pods_and_neighbors_cannot_spoof_a_pod_address() {
     }
 }
 
+/// Covers CVE-2020-8558.
+#[test]
+#[ignore = "needs root; run `cargo xtask test --system`"]
+fn a_pod_cannot_reach_the_loopback_address_of_its_node() {
+    let (_network, [node, _]) = node_pair([2, 2], UnderlayMode::Auto);
+    let pod = node.host.attach("veth0", &[("10.244.1.2", "10.244.1.1")]);
+    let socket = node.host.enter(|| UdpSocket::bind("0.0.0.0:9")).unwrap();
+    socket.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
+
+    // `portmap` makes the same change to the node. A real pod would write the packet to a raw socket.
+    node.host.sh("echo 1 > /proc/sys/net/ipv4/conf/veth0/route_localnet");
+    pod.sh("ip addr flush dev lo; echo 1 > /proc/sys/net/ipv4/conf/all/route_localnet");
+    for (destination, mark) in [("127.0.0.1:9", b"f"), ("192.0.2.1:9", b"t")] {
+        pod.enter(|| UdpSocket::bind("10.244.1.2:0")?.send_to(mark, destination)).unwrap();
+    }
+
+    let mut first = [0];
+    socket.recv(&mut first).unwrap();
+    assert_eq!(&first, b"t", "the packet for the loopback address was delivered");
+}
+
 #[test]
 #[ignore = "needs root; run `cargo xtask test --system`"]
 fn measures_the_mtu_of_a_path_that_drops_large_packets() {
