@@ -18,6 +18,10 @@ use jiff::Timestamp;
 const DATA: &str = "..data";
 const DATA_TMP: &str = "..data_tmp";
 
+/// Maximum number of components in a file's path. Creating, counting and removing the directories needs a stack frame
+/// and a file descriptor for each.
+const MAX_PATH_DEPTH: usize = 64;
+
 /// The content, mode and owner of one file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FileProjection {
@@ -69,6 +73,12 @@ pub fn write(dir: &Path, files: &FileProjections, gid: Option<u32>, now: Timesta
 
 /// Requires a relative path without `..` components. Names that start with `..` are reserved for this module.
 fn check_path(path: &str) -> io::Result<()> {
+    if Path::new(path).components().count() > MAX_PATH_DEPTH {
+        return Err(io::Error::other(format!(
+            "a file's path in a volume has over {MAX_PATH_DEPTH} components"
+        )));
+    }
+
     let is_normal = |component: Component<'_>| matches!(component, Component::Normal(_));
     let is_valid = !path.is_empty() && !path.starts_with("..") && Path::new(path).components().all(is_normal);
     if is_valid {
@@ -175,6 +185,15 @@ mod tests {
         }
         let leftovers = fs::read_dir(dir.path()).unwrap().count();
         assert_eq!(leftovers, 2, "only ..data and its target directory remain");
+    }
+
+    #[test]
+    fn the_depth_of_a_path_is_limited() {
+        for (depth, is_allowed) in [(MAX_PATH_DEPTH, true), (MAX_PATH_DEPTH + 1, false), (1800, false)] {
+            let dir = tempfile::tempdir().unwrap();
+            let files = files(&[(&vec!["d"; depth].join("/"), "x")]);
+            assert_eq!(write(dir.path(), &files, None, Timestamp::UNIX_EPOCH).is_ok(), is_allowed, "{depth}");
+        }
     }
 
     #[test]
