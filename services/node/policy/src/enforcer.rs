@@ -1,5 +1,6 @@
 //! The loop that reconciles the kernel's nftables table with the policies.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +13,7 @@ use tokio::sync::watch;
 use tracing::warn;
 
 use crate::compile::compile;
-use crate::model::{LocalPod, PolicyInputs};
+use crate::model::{LocalPod, ObjectKey, PolicyInputs};
 use crate::ruleset::{PolicyChain, Ruleset, TABLE};
 
 /// Interval for checking that the table still exists. Reloading a host firewall may flush it.
@@ -30,6 +31,7 @@ pub struct PolicyEnforcer {
     /// The number of changes so far. `applied` is the number that the kernel's table reflects.
     generation: watch::Sender<u64>,
     applied: watch::Sender<u64>,
+    rejected: watch::Sender<BTreeSet<ObjectKey>>,
 }
 
 impl PolicyEnforcer {
@@ -66,6 +68,12 @@ impl PolicyEnforcer {
         let _ = self.generation.subscribe().wait_for(|_| condition(&mut self.cluster.lock())).await;
     }
 
+    /// Returns the policies that need more rules than their namespace may have on this node. They isolate the pods that
+    /// they select, and allow nothing.
+    pub fn rejected_policies(&self) -> watch::Receiver<BTreeSet<ObjectKey>> {
+        self.rejected.subscribe()
+    }
+
     /// Reconciles the table forever. A table from an earlier run stays in force until all watches are synced.
     /// The table also stays in force when this future is dropped.
     pub fn run(&self) -> BoxFuture<'_, ()> {
@@ -86,6 +94,9 @@ impl PolicyEnforcer {
                         }
                         continue;
                     }
+                    self.rejected.send_if_modified(|rejected| {
+                        std::mem::replace(rejected, desired.rejected.clone()) != desired.rejected
+                    });
                     current = Some(desired);
                     self.applied.send_replace(observed_generation);
                 }

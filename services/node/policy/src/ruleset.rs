@@ -4,6 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use node_network::nft;
 
+use crate::model::ObjectKey;
+
 pub(crate) const TABLE: &str = "roadstead-policies";
 
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -49,6 +51,8 @@ impl PolicyChain {
 pub(crate) struct Ruleset {
     rules: Vec<(PolicyChain, String)>,
     pub sets: BTreeMap<String, NftSet>,
+    /// The policies whose rules exceed a limit, and are left out.
+    pub rejected: BTreeSet<ObjectKey>,
 }
 
 #[derive(Debug, PartialEq)]

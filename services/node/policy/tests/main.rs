@@ -253,10 +253,33 @@ fn policies_allow_only_matching_traffic() {
     )]);
     lab.expect("b>a r>a b!a:81 o!a");
     let rules = lab.node.sh("nft list ruleset").matches(" return ").count();
-    assert_eq!(rules, 4, "expected one rule per peer and family, regardless of the number of named ports");
+    assert_eq!(rules, 2, "expected one rule per family, regardless of the number of peers and named ports");
 
     lab.set_policies(&[]);
     assert_eq!(lab.node.sh("nft list ruleset"), "");
+}
+
+#[test]
+#[ignore = "needs root; run `cargo xtask test --system`"]
+fn a_policy_over_the_limit_closes_only_its_own_pods() {
+    let lab = PolicyLab::start();
+    let with_rules = |count: usize| {
+        let rule = |n: usize| {
+            json!({
+                "from": [{"podSelector": label("pod", "b")}, {"podSelector": label("n", &n.to_string())}],
+                "ports": [{"port": 80}, {"port": 1000 + n}],
+            })
+        };
+        json!({"podSelector": label("pod", "a"), "ingress": Vec::from_iter((0..count).map(rule))})
+    };
+
+    lab.set_policies(&[with_rules(500)]);
+    lab.expect("b>a c!a a>c");
+    assert!(lab.enforcer.rejected_policies().borrow().is_empty());
+
+    lab.set_policies(&[with_rules(501)]);
+    lab.expect("b!a c!a a>c c>b");
+    assert_eq!(*lab.enforcer.rejected_policies().borrow(), [key("x", "0")].into());
 }
 
 #[test]

@@ -156,6 +156,15 @@ fn policies_are_enforced(fleet: &TestFleet, kubectl: &Kubectl) -> Result<()> {
     let output = kubectl.wait_for_output("logs new", "end\n", WAIT_TIMEOUT)?;
     ensure!(output == "dns\nend\n", "{output}");
 
+    // A policy that is too large is reported, and the namespace's other policies still apply.
+    policy("large", json!({"podSelector": label("app", "web"), "ingress": vec![json!({}); 501]}))?;
+    kubectl.wait_for_output(
+        "get events --field-selector reason=PolicyTooLarge",
+        "networkpolicy/large",
+        WAIT_TIMEOUT,
+    )?;
+    wait_for_reachability(kubectl, "web 80", true)?;
+
     kubectl.ok("delete networkpolicies --all")?;
     wait_until(WAIT_TIMEOUT, "the EndpointSlices still exist", || {
         Ok(!kubectl.ok("get endpointslices -A -o name")?.contains("policy-peers"))

@@ -6,8 +6,9 @@
 //! last rule drops.
 //!
 //! The rules depend only on the policies. The pods that they match are kept in sets, so adding or removing a
-//! pod changes only set elements.
+//! pod changes only set elements. `budget` limits the rules.
 
+mod budget;
 mod tiers;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -19,7 +20,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use node_network::{IpFamily, Subnet, nft};
 
-use crate::model::{Labels, NodeLocalService, PodIdentity, PolicyInputs};
+use crate::model::{Labels, NodeLocalService, ObjectKey, PodIdentity, PolicyInputs};
 use crate::ruleset::{NftSet, PolicyChain, Ruleset, TrafficPath};
 
 /// Returns the ruleset for `cluster`, or `None` if the required watches are not synced yet.
@@ -66,6 +67,7 @@ pub(crate) fn compile(cluster: &PolicyInputs) -> Option<Ruleset> {
         }
     }
 
+    ruleset.rejected = budget::rejected_policies(cluster);
     for cidr in &cluster.pod_cidrs {
         RuleCompiler::new(cluster, *cidr, &mut ruleset).compile();
     }
@@ -213,8 +215,8 @@ impl<'a> RuleCompiler<'a> {
     fn compile_direction(&mut self, direction: PolicyDirection) {
         let (ip, (chain, pod_field, peer_field)) = (self.ip, direction.chain_and_fields());
         let mut isolated = BTreeSet::new();
-        for ((namespace, name), spec) in &self.cluster.policies.items {
-            let Some(rules) = direction.rules(spec) else { continue };
+        for (key @ (namespace, name), spec) in &self.cluster.policies.items {
+            let Some(rules) = self.accepted_rules(direction, key, spec) else { continue };
             let selected = self.local_pods.iter().filter(|(_, pod)| policy_selects_pod(namespace, spec, pod));
             let selected = address_strings(selected.map(|(address, _)| address));
             isolated.extend(selected.iter().cloned());
@@ -225,7 +227,7 @@ impl<'a> RuleCompiler<'a> {
             let selected = self.add_set("selected", None, selected);
             let comment = comment(&format!("{namespace}/{name}"));
             for (peers, ports) in rules {
-                let peers = alternatives(peers, |peer| self.peer_match(namespace, peer, peer_field));
+                let peers = self.merged_peer_matches(namespace, peers, peer_field);
                 let ports = self.port_matches(ports);
                 for (peer, port) in peers.iter().flat_map(|peer| ports.iter().map(move |port| (peer, port))) {
                     self.ruleset.add_rule(
@@ -248,32 +250,65 @@ impl<'a> RuleCompiler<'a> {
         }
     }
 
-    /// Returns the match expression for a peer, or `None` if the peer matches nothing in this family.
-    fn peer_match(
+    /// Like [`PolicyDirection::rules`], but a rejected policy has no rules. It isolates its pods, and allows nothing.
+    fn accepted_rules<'spec>(
+        &self,
+        direction: PolicyDirection,
+        key: &ObjectKey,
+        spec: &'spec NetworkPolicySpec,
+    ) -> Option<Vec<PeersAndPorts<'spec>>> {
+        direction
+            .rules(spec)
+            .map(|rules| if self.ruleset.rejected.contains(key) { Vec::new() } else { rules })
+    }
+
+    /// Returns alternative match expressions for the `peers` of a policy in `namespace`: one for all selectors, one for
+    /// all blocks without exceptions, and one for each other block.
+    fn merged_peer_matches(
         &mut self,
         namespace: &str,
-        peer: &NetworkPolicyPeer,
+        peers: &[NetworkPolicyPeer],
         address_field: &str,
-    ) -> Option<String> {
-        let ip = self.ip;
-        if let Some(block) = &peer.ip_block {
-            let (cidr, except) =
-                parse_ip_block(block).filter(|(cidr, _)| cidr.family() == self.cidr.family())?;
-            let except = nft::list(except).map(|except| format!(" {ip} {address_field} != {except}"));
-            return Some(format!("{ip} {address_field} {cidr}{}", except.unwrap_or_default()));
+    ) -> Vec<String> {
+        if peers.is_empty() {
+            return vec![String::new()];
         }
-        let description = format!("{peer:?} {:?}", peer.namespace_selector.is_none().then_some(namespace));
-        let set = self.shared_set(description, "peers", None, |this| {
-            let namespaces = this
-                .pods_by_namespace
-                .iter()
-                .filter(|(other, _)| this.selects_namespace(namespace, peer, other));
-            let pods = namespaces
-                .flat_map(|(_, pods)| pods)
-                .filter(|(pod, _)| selector_matches(peer.pod_selector.as_ref(), &pod.labels));
-            address_strings(pods.flat_map(|(_, addresses)| addresses))
-        });
-        Some(format!("{ip} {address_field} {set}"))
+
+        let field = format!("{} {address_field}", self.ip);
+        let mut expressions = Vec::new();
+        let mut whole_blocks = Vec::new();
+        let blocks = peers.iter().filter_map(|peer| parse_ip_block(peer.ip_block.as_ref()?));
+        for (cidr, except) in blocks.filter(|(cidr, _)| cidr.family() == self.cidr.family()) {
+            match nft::list(except) {
+                Some(except) => expressions.push(format!("{field} {cidr} {field} != {except}")),
+                None => whole_blocks.push(cidr),
+            }
+        }
+        expressions.extend(nft::list(Subnet::outermost(whole_blocks)).map(|list| format!("{field} {list}")));
+
+        let selectors: Vec<_> = peers.iter().filter(|peer| peer.ip_block.is_none()).collect();
+        if !selectors.is_empty() {
+            let is_namespaced = selectors.iter().any(|peer| peer.namespace_selector.is_none());
+            let description = format!("{selectors:?} {:?}", is_namespaced.then_some(namespace));
+            let set = self
+                .shared_set(description, "peers", None, |this| this.peer_addresses(namespace, &selectors));
+            expressions.push(format!("{field} {set}"));
+        }
+        expressions
+    }
+
+    /// Returns the addresses of the pods that any of the `selectors` of a policy in `namespace` selects.
+    fn peer_addresses(&self, namespace: &str, selectors: &[&NetworkPolicyPeer]) -> BTreeSet<String> {
+        let mut addresses = BTreeSet::new();
+        for (candidate, pods) in &self.pods_by_namespace {
+            let peers: Vec<_> =
+                selectors.iter().filter(|peer| self.selects_namespace(namespace, peer, candidate)).collect();
+            let selected = pods.iter().filter(|(pod, _)| {
+                peers.iter().any(|peer| selector_matches(peer.pod_selector.as_ref(), &pod.labels))
+            });
+            addresses.extend(address_strings(selected.flat_map(|(_, addresses)| addresses)));
+        }
+        addresses
     }
 
     /// Returns alternative match expressions for `ports`: per protocol, one for all named ports and one for
@@ -353,7 +388,9 @@ impl<'a> RuleCompiler<'a> {
             .items
             .iter()
             .filter(|((namespace, _), spec)| policy_selects_pod(namespace, spec, pod));
-        let policies: Vec<_> = policies.filter_map(|(_, spec)| PolicyDirection::Egress.rules(spec)).collect();
+        let policies: Vec<_> = policies
+            .filter_map(|(key, spec)| self.accepted_rules(PolicyDirection::Egress, key, spec))
+            .collect();
 
         self.tier_allows(&self.cluster.admin, pod, local_service)
             .or_else(|| (!policies.is_empty()).then(|| policies.iter().flatten().any(allows)))
@@ -404,12 +441,6 @@ fn ports_match(ports: &[NetworkPolicyPort], local_service: &NodeLocalService, nu
 fn comment(policy: &str) -> String {
     let text: String = policy.chars().filter(|c| c.is_ascii_graphic() && *c != '"').take(120).collect();
     format!("comment \"{text}\"")
-}
-
-/// Returns the match expressions for `items`. An empty list yields one empty expression, which matches
-/// everything.
-fn alternatives<T>(items: &[T], to_expression: impl FnMut(&T) -> Option<String>) -> Vec<String> {
-    if items.is_empty() { vec![String::new()] } else { items.iter().filter_map(to_expression).collect() }
 }
 
 fn policy_selects_pod(namespace: &str, spec: &NetworkPolicySpec, pod: &PodIdentity) -> bool {

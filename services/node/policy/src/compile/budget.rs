@@ -1,0 +1,152 @@
+//! Limits the rules that NetworkPolicies cause, and divides them between namespaces.
+//!
+//! The kernel needs quadratic time to load many sets, and blocks the whole machine meanwhile. A policy's cost depends only
+//! on its own text, so other namespaces cannot raise it.
+//!
+//! Not here: admin policies, which only a cluster's administrators can write, and the number of addresses in sets.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use k8s_openapi::api::networking::v1::{NetworkPolicyPeer, NetworkPolicySpec};
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+
+use super::{PeersAndPorts, PolicyDirection, or_empty, policy_selects_pod, protocol};
+use crate::model::{ObjectKey, PolicyInputs};
+
+/// Maximum number of rules for one namespace, in each IP family. An ordinary policy needs one to five.
+const MAX_NAMESPACE_RULES: usize = 500;
+
+/// Maximum number of rules for all namespaces. Each of 110 pods can have its own namespace with 18 rules.
+const MAX_NODE_RULES: usize = 2000;
+
+/// The number of listed peers, exceptions and ports that count as one more rule.
+const ENTRIES_PER_RULE: usize = 20;
+
+/// Returns the policies whose rules do not fit. Only those that select a pod on this node count.
+///
+/// A namespace keeps its smallest policies. If the node is full, the namespaces that use the most lose theirs first.
+pub(super) fn rejected_policies(cluster: &PolicyInputs) -> BTreeSet<ObjectKey> {
+    let local_pods = cluster.local_addresses();
+    let selecting = cluster.policies.items.iter().filter(|((namespace, _), spec)| {
+        local_pods.values().any(|pod| policy_selects_pod(namespace, spec, pod))
+    });
+    let mut by_cost: Vec<_> = selecting.map(|(key, spec)| (policy_cost(spec), key)).collect();
+    by_cost.sort();
+
+    let mut namespace_totals = BTreeMap::<&str, usize>::new();
+    let mut by_share = Vec::new();
+    for (cost, key) in by_cost {
+        let total = namespace_totals.entry(&key.0).or_default();
+        *total += cost;
+        by_share.push((*total, cost, key));
+    }
+    by_share.sort();
+
+    let mut node_total = 0;
+    let mut rejected = BTreeSet::new();
+    for (namespace_total, cost, key) in by_share {
+        if namespace_total <= MAX_NAMESPACE_RULES && node_total + cost <= MAX_NODE_RULES {
+            node_total += cost;
+        } else {
+            rejected.insert(key.clone());
+        }
+    }
+    rejected
+}
+
+fn policy_cost(spec: &NetworkPolicySpec) -> usize {
+    let directions = [PolicyDirection::Ingress, PolicyDirection::Egress];
+    directions.iter().filter_map(|direction| direction.rules(spec)).flatten().map(rule_cost).sum()
+}
+
+/// Returns an upper bound for the nftables rules of one rule of a policy, plus the cost of their lists.
+fn rule_cost((peers, ports): PeersAndPorts<'_>) -> usize {
+    let exceptions =
+        |peer: &NetworkPolicyPeer| peer.ip_block.as_ref().map(|block| or_empty(&block.except).len());
+
+    // All selectors share one match expression, and so do all blocks without exceptions.
+    let peer_matches = usize::from(peers.iter().any(|peer| exceptions(peer).is_none()))
+        + usize::from(peers.iter().any(|peer| exceptions(peer) == Some(0)))
+        + peers.iter().filter(|peer| exceptions(peer) > Some(0)).count();
+    let port_kinds =
+        ports.iter().map(|port| (protocol(port), matches!(port.port, Some(IntOrString::String(_)))));
+    let port_matches = BTreeSet::from_iter(port_kinds).len().max(1);
+    let peer_matches = peer_matches.max(1);
+
+    let peer_entries = peers.len() + peers.iter().filter_map(exceptions).sum::<usize>();
+    let entries = peer_entries * port_matches + ports.len() * peer_matches;
+    peer_matches * port_matches + entries / ENTRIES_PER_RULE
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, from_value, json};
+
+    use super::*;
+    use crate::compile::compile;
+    use crate::model::{LocalPod, PodIdentity};
+
+    /// Returns a cluster with these policies, by `NAMESPACE/NAME`, and a local pod for each.
+    fn cluster(policies: impl IntoIterator<Item = (String, Value)>) -> PolicyInputs {
+        let pod_cidrs = vec!["10.244.0.0/24".parse().unwrap()];
+        let mut cluster = PolicyInputs { pod_cidrs, ..PolicyInputs::default() };
+        for (number, (path, ingress)) in (2..).zip(policies) {
+            let (namespace, name) = path.split_once('/').unwrap();
+            let key = (namespace.to_owned(), name.to_owned());
+            let identity = PodIdentity { namespace: namespace.to_owned(), ..PodIdentity::default() };
+            let addresses = vec![[10, 244, 0, number].into()];
+            cluster.pods.set(
+                key.clone(),
+                Some(LocalPod { key: key.clone(), uid: path.clone(), identity, addresses }),
+            );
+            cluster.policies.set(key, Some(from_value(json!({"ingress": ingress})).unwrap()));
+        }
+        let PolicyInputs { policies, groups, namespaces, pods, .. } = &mut cluster;
+        [policies.synced, groups.synced, namespaces.synced, pods.synced] = [true; 4];
+        cluster
+    }
+
+    fn repeat(count: usize, item: impl Fn(usize) -> Value) -> Value {
+        (0..count).map(item).collect()
+    }
+
+    #[test]
+    fn no_shape_of_a_policy_causes_more_rules_or_sets_than_the_limit() {
+        let ports = repeat(6, |n| json!({"protocol": (["TCP", "UDP", "SCTP"][n % 3]), "port": 80 + n}));
+        let selector = |n: usize| json!({"podSelector": {"matchLabels": {"n": n.to_string()}}});
+        let cidr = |n: usize| format!("10.{}.{}.0/24", n / 256, n % 256);
+        let block = |n| json!({"ipBlock": {"cidr": cidr(n)}});
+        let exception = |n| json!({"ipBlock": {"cidr": "10.0.0.0/8", "except": [cidr(n)]}});
+
+        for (count, is_rejected) in [(100, false), (10_000, true)] {
+            for (shape, ingress, expected_rules) in [
+                ("selectors", json!([{"from": repeat(count, selector), "ports": ports}]), 3),
+                ("blocks", json!([{"from": repeat(count, block), "ports": ports}]), 3),
+                ("exceptions", json!([{"from": repeat(count, exception), "ports": ports}]), 300),
+                ("rules", repeat(count, |n| json!({"from": [selector(n)], "ports": ports})), 300),
+            ] {
+                let ruleset = compile(&cluster([("red/a".to_owned(), ingress)])).unwrap();
+                let rules = ruleset.transaction(None).matches("comment \"red/a\"").count();
+                assert_eq!(rules, if is_rejected { 0 } else { expected_rules }, "{count} {shape}");
+                assert_eq!(ruleset.rejected.len(), usize::from(is_rejected), "{count} {shape}");
+                assert!(ruleset.sets.len() <= rules + 5, "{count} {shape}");
+            }
+        }
+    }
+
+    #[test]
+    fn the_largest_policies_of_the_largest_namespaces_are_rejected() {
+        for (policies, expected) in [
+            (vec![("red/a", 500), ("blue/a", 500)], vec![]),
+            (vec![("red/a", 500), ("red/b", 1), ("red/deny", 0), ("blue/a", 1)], vec!["red/a"]),
+            (vec![("a/a", 500), ("b/a", 499), ("c/a", 499), ("d/a", 499), ("e/a", 10)], vec!["a/a"]),
+        ] {
+            let specs =
+                policies.iter().map(|(path, rules)| ((*path).to_owned(), repeat(*rules, |_| json!({}))));
+            let rejected = rejected_policies(&cluster(specs));
+            let actual: Vec<_> =
+                rejected.iter().map(|(namespace, name)| format!("{namespace}/{name}")).collect();
+            assert_eq!(actual, expected, "{policies:?}");
+        }
+    }
+}
