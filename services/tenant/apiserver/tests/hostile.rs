@@ -258,6 +258,34 @@ impl NodeDialer for RecordingDialer {
     }
 }
 
+#[tokio::test]
+async fn read_access_to_a_nodes_proxy_opens_no_exec_session() {
+    let cluster = cluster().await;
+    let rbac = "/apis/rbac.authorization.k8s.io/v1";
+    for (name, verbs) in [("reader", json!(["get"])), ("operator", json!(["get", "create"]))] {
+        let rules = json!([{"apiGroups": [""], "resources": ["nodes/proxy"], "verbs": verbs}]);
+        cluster
+            .create(&format!("{rbac}/clusterroles"), json!({"metadata": {"name": name}, "rules": rules}))
+            .await;
+        let binding = json!({"metadata": {"name": name},
+            "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": name},
+            "subjects": [{"kind": "User", "name": name, "apiGroup": "rbac.authorization.k8s.io"}]});
+        cluster.create(&format!("{rbac}/clusterrolebindings"), binding).await;
+    }
+
+    // The node does not exist, so a request that is authorized gets 404.
+    let websocket = [("connection", "Upgrade"), ("upgrade", "websocket")];
+    for (user, path, headers, code, expected) in [
+        ("reader", "metrics", &[][..], 404, "not found"),
+        ("reader", "exec/default/web/c?command=id&output=1", &websocket[..], 403, "cannot create"),
+        ("operator", "exec/default/web/c?command=id&output=1", &websocket[..], 404, "not found"),
+    ] {
+        let path = format!("/api/v1/nodes/n1/proxy/{path}");
+        let response = cluster.send(Some(&identity(&cluster, user, &[])), "GET", &path, headers, "").await;
+        assert_response(&response, code, expected, &format!("{user} {path}"));
+    }
+}
+
 /// Covers CVE-2022-3294: a Node's address must not turn its proxy against the API server.
 #[tokio::test]
 async fn proxy_rejects_loopback_and_link_local_addresses() {
@@ -303,20 +331,24 @@ async fn proxy_rejects_loopback_and_link_local_addresses() {
         assert_response(&log, 500, expected, ip);
     }
 
-    // Manually created endpoints are also dialed through a node.
+    // A manually created endpoint must name a pod of the Service's namespace that has its address.
     let service = json!({"metadata": {"name": "hand"}, "spec": {"ports": [{"port": 80}]}});
     cluster.create("/api/v1/namespaces/default/services", service).await;
     let slices = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices";
-    for (number, ip, code, expected) in [
-        (1, "10.0.0.9", 503, "n1 was asked for 10.0.0.9:80"),
-        (2, "10.244.0.77", 503, "n1 was asked for 10.244.0.77:80"),
+    let target = |namespace: &str, name: &str| json!({"kind": "Pod", "namespace": namespace, "name": name});
+    for (number, ip, target, expected) in [
+        (1, "10.244.0.9", target("default", "web"), "n1 was asked for 10.244.0.9:80"),
+        (2, "10.244.0.77", Value::Null, "no endpoints available"),
+        (3, "10.244.0.77", target("default", "web"), "no endpoints available"),
+        (4, "10.244.0.77", target("default", "missing"), "no endpoints available"),
+        (5, "10.244.0.9", target("kube-system", "web"), "no endpoints available"),
     ] {
         let slice = json!({"metadata": {"name": format!("hand-{number}"), "labels": {"kubernetes.io/service-name": "hand"}},
-            "addressType": "IPv4", "ports": [{"name": "", "port": 80}], "endpoints": [{"addresses": [ip]}]});
+            "addressType": "IPv4", "ports": [{"name": "", "port": 80}], "endpoints": [{"addresses": [ip], "targetRef": target}]});
         cluster.create(slices, slice).await;
         let response =
             cluster.admin_send("GET", "/api/v1/namespaces/default/services/hand/proxy/", Value::Null).await;
-        assert_response(&response, code, expected, ip);
+        assert_response(&response, 503, expected, &format!("slice {number}"));
         let deleted = cluster.admin_send("DELETE", &format!("{slices}/hand-{number}"), Value::Null).await;
         assert_eq!(deleted.code, 200, "{}", deleted.text());
     }

@@ -281,7 +281,8 @@ async fn pods_services_and_nodes_are_proxied_to() {
         "metadata": {"name": "web-1", "labels": {"kubernetes.io/service-name": "web"}},
         "addressType": "IPv4",
         "ports": [{"name": "http", "port": 8080, "protocol": "TCP"}],
-        "endpoints": [{"addresses": ["10.244.0.5"], "nodeName": "n1", "conditions": {"ready": true}}],
+        "endpoints": [{"addresses": ["10.244.0.5"], "nodeName": "n1", "conditions": {"ready": true},
+            "targetRef": {"kind": "Pod", "namespace": "default", "name": "web"}}],
     });
     let created = admin("POST", "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices", slice).await;
     assert_eq!(created.code, 201, "{}", created.text());

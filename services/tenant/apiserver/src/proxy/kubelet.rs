@@ -83,13 +83,7 @@ pub async fn stream(
     resource_path: &ResourcePath,
     payload: RequestPayload,
 ) -> Result<Response, Status> {
-    if request.info.verb != "create" {
-        // A WebSocket is opened with GET, which is authorized as `get`. Running commands in a pod is not a
-        // read, so `create` is required for every method (upstream since 1.35).
-        let access =
-            RequestAttributes { verb: "create".to_owned(), ..request.info.authorization_attributes() };
-        request.plane.authorizer.require(&request.user, &access)?;
-    }
+    require_create(request)?;
 
     let pod = get_document(request, &PODS, Some(&resource_path.namespace), &resource_path.name).await?;
     let namespace = encode(&resource_path.namespace);
@@ -124,6 +118,18 @@ pub async fn stream(
         .await
         .map_err(|error| error.to_dial_status())?;
     upgrade::tunnel(request, payload.upgrade, kubelet, &target).await
+}
+
+/// Returns `Forbidden` (403) unless the caller may `create` the request's subresource.
+///
+/// A WebSocket is opened with GET, which is authorized as `get`. Running commands in a pod is not a read, so `create` is
+/// required for every method (upstream since 1.35, except for `nodes/proxy`).
+pub fn require_create(request: &ApiRequest) -> Result<(), Status> {
+    if request.info.verb == "create" {
+        return Ok(());
+    }
+    let access = RequestAttributes { verb: "create".to_owned(), ..request.info.authorization_attributes() };
+    request.plane.authorizer.require(&request.user, &access)
 }
 
 /// Translates exec and attach parameters to the kubelet's names.

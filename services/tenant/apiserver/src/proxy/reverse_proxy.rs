@@ -4,6 +4,7 @@
 //! The name may include a scheme and a port, as in `https:web:8443`. For a Service, the API server picks a
 //! ready endpoint itself, so the node does not need a Service proxy.
 
+use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
 
 use api_machinery::{Document, Gvr, LabelRequirement, LabelSelector, Status};
@@ -18,7 +19,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use http_body_util::BodyExt;
 use hyper::client::conn::http1::SendRequest;
 use rustls_pki_types::ServerName;
-use tenant_outbound::{ReadyEndpoint, port_name, ready_endpoints};
+use tenant_outbound::{port_name, ready_endpoints};
 use tenant_registry::{ListOptions, RequestContext};
 
 use crate::proxy::kubelet::{self, KubeletConnection, PODS};
@@ -30,6 +31,9 @@ use crate::transport::body::{self, Body, Response, empty, erase};
 
 const SERVICES: Gvr = Gvr::core("services");
 const ENDPOINT_SLICES: Gvr = Gvr::new("discovery.k8s.io", "v1", "endpointslices");
+
+/// Maximum number of pods that one request reads in order to find a genuine endpoint of a Service.
+const MAX_VERIFIED_ENDPOINTS: usize = 16;
 
 /// Hop-by-hop headers, which a proxy must not forward.
 const HOP_BY_HOP: [&str; 8] = [
@@ -330,13 +334,11 @@ async fn connect_to_service(
     let mut candidates = Vec::new();
     for slice in crate::service_directory::first_slices(slices.items.iter().cloned()) {
         let slice = kubelet::parse_stored(&slice)?;
-        candidates.extend(ready_endpoints(&slice, &port_name));
-    }
-    if candidates.is_empty() {
-        return Err(Status::unavailable(format!(
-            "no endpoints available for service {:?}",
-            proxy_target.name
-        )));
+        let pods = target_pods(&slice, &resource_path.namespace);
+        for endpoint in ready_endpoints(&slice, &port_name) {
+            candidates
+                .extend(pods.get(&endpoint.address.ip()).map(|pod| (endpoint.address, (*pod).to_owned())));
+        }
     }
 
     // Hashing the random request ID spreads the load well enough without a random number generator.
@@ -344,19 +346,37 @@ async fn connect_to_service(
         .request_id
         .bytes()
         .fold(0usize, |sum, byte| sum.wrapping_mul(31).wrapping_add(usize::from(byte)));
-    let ReadyEndpoint { address, node } = candidates.swap_remove(seed % candidates.len());
+    let first = seed.checked_rem(candidates.len()).unwrap_or_default();
+    candidates.rotate_left(first);
 
-    let node = match node {
-        Some(node) => node,
-        // Manually created endpoints may have no node name. Use any connected node.
-        None => request
-            .plane
-            .dialer
-            .as_ref()
-            .and_then(|dialer| dialer.connected().into_iter().next())
-            .unwrap_or_default(),
-    };
-    ProxyBackend::connect(request, &node, address, proxy_target.scheme).await
+    // A slice can be written by hand, with the address of another namespace's pod. The connection comes from that pod's
+    // node, so no NetworkPolicy would stop it. Upstream: `isValidAddress` in `pkg/registry/core/service/storage`.
+    for (address, name) in candidates.into_iter().take(MAX_VERIFIED_ENDPOINTS) {
+        let pod = match kubelet::get_document(request, &PODS, Some(&resource_path.namespace), &name).await {
+            Err(status) if status.code == 404 => continue,
+            result => result?,
+        };
+        let mut ips = pod.get_array("status.podIPs").iter().filter_map(|entry| entry.get("ip")?.as_str());
+        if ips.any(|ip| ip.parse() == Ok(address.ip())) {
+            let node = pod.get_str("spec.nodeName").unwrap_or_default();
+            return ProxyBackend::connect(request, node, address, proxy_target.scheme).await;
+        }
+    }
+    Err(Status::unavailable(format!("no endpoints available for service {:?}", proxy_target.name)))
+}
+
+/// Returns the name of the pod in `namespace` that a slice gives for each address.
+fn target_pods<'a>(slice: &'a Document, namespace: &str) -> HashMap<IpAddr, &'a str> {
+    let mut pods = HashMap::new();
+    for endpoint in slice.get_array("endpoints") {
+        let target = &endpoint["targetRef"];
+        let Some(name) = target["name"].as_str().filter(|_| target["namespace"] == namespace) else {
+            continue;
+        };
+        let addresses = api_machinery::json::items(&endpoint["addresses"]).iter();
+        pods.extend(addresses.filter_map(|address| Some((address.as_str()?.parse::<IpAddr>().ok()?, name))));
+    }
+    pods
 }
 
 async fn connect_to_node(
@@ -364,6 +384,11 @@ async fn connect_to_node(
     resource_path: &ResourcePath,
     proxy_target: &ProxyTarget<'_>,
 ) -> Result<ProxyBackend, Status> {
+    // The kubelet sees the API server's identity, so it cannot refuse exec, attach and port-forward itself.
+    if request.headers.contains_key(UPGRADE) {
+        kubelet::require_create(request)?;
+    }
+
     let kubelet = kubelet::address(&request.plane, proxy_target.name).await?;
     let port = match proxy_target.port {
         "" => kubelet.port(),
