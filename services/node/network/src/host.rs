@@ -5,8 +5,10 @@
 //! creates a node's namespace and assigns its address. The machine and the nodes communicate over the bridge,
 //! where the machine has the address [`HostNetwork::gateway`].
 
+use std::fs::File;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
+use std::os::unix::fs::OpenOptionsExt;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -23,12 +25,17 @@ pub const DEFAULT_RANGE: &str = "172.31.240.0/20";
 pub const MAX_NODES: u8 = 200;
 const FIRST_NODE_OFFSET: u32 = 10;
 
+/// The file that a run locks from choosing its /24 until its bridge has the address.
+const SUBNET_LOCK: &str = "/run/roadstead-subnets.lock";
+
 #[derive(Debug, thiserror::Error)]
 pub enum HostError {
     #[error("local nodes need root")]
     NotRoot,
     #[error("no free /24 in {range} for the bridge of this run: all are in use")]
     NoRange { range: Subnet },
+    #[error("failed to lock {SUBNET_LOCK}")]
+    Lock(#[source] io::Error),
     #[error("bridge {bridge} does not exist: the process that creates it is not running")]
     NoBridge { bridge: String },
     #[error("node index {index} is out of range: at most {MAX_NODES} nodes per machine")]
@@ -74,6 +81,9 @@ impl HostNetwork {
                 return Err(HostError::NotRoot);
             }
             cleanup(run_id).await?;
+
+            // The kernel lets two bridges have the same address, and then sends all replies to one of them.
+            let lock = lock_subnets().await.map_err(HostError::Lock)?;
             let used: Vec<Subnet> = netlink::links().await?.iter().flat_map(|link| link.subnets()).collect();
             let subnet = choose_subnet(range, run_id, &used).ok_or(HostError::NoRange { range })?;
             let (Some(IpAddr::V4(gateway)), bridge) = (subnet.address_at(1), bridge_name(run_id)) else {
@@ -83,6 +93,8 @@ impl HostNetwork {
             let address = format!("{gateway}/{}", subnet.prefix());
             run("ip", &["link", "add", &bridge, "type", "bridge"], None).await?;
             run("ip", &["addr", "add", &address, "dev", &bridge], None).await?;
+            drop(lock);
+
             run("ip", &["link", "set", &bridge, "up"], None).await?;
             std::fs::write("/proc/sys/net/ipv4/ip_forward", "1")
                 .map_err(|cause| HostError::Sysctl { key: "net.ipv4.ip_forward", cause })?;
@@ -235,6 +247,12 @@ pub fn cleanup(run_id: &RunId) -> BoxFuture<'_, Result<(), HostError>> {
         }
         Ok(())
     })
+}
+
+/// Waits until no other run is choosing a /24. The lock lasts until the file is closed.
+async fn lock_subnets() -> io::Result<File> {
+    let file = File::options().append(true).create(true).mode(0o600).open(SUBNET_LOCK)?;
+    tokio::task::spawn_blocking(move || file.lock().map(|()| file)).await?
 }
 
 fn node_numbers(run_id: &RunId) -> Vec<u8> {

@@ -6,7 +6,9 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use base_poll::Wait;
-use node_network::host::{DEFAULT_RANGE, HostNetwork};
+use dev_netlab::NetnsHost;
+use futures::future::join_all;
+use node_network::host::{DEFAULT_RANGE, HostError, HostNetwork};
 use node_network::{RunId, launch, run, search_path};
 use tokio::process::Command;
 
@@ -66,4 +68,21 @@ async fn node_namespaces_reach_each_other_and_are_cleaned_up() {
     assert!(!links.contains(run_id.as_str()), "{links}");
     let rules = run("nft", &["list", "tables"], None).await.unwrap();
     assert!(!rules.contains(run_id.as_str()), "{rules}");
+}
+
+#[test]
+#[ignore = "needs root; run `cargo xtask test --system`"]
+fn runs_that_start_together_get_different_subnets() {
+    let host = NetnsHost::create();
+    let data = tempfile::tempdir().unwrap();
+    // With three runs and two subnets, at least two runs prefer the same one.
+    let range = "172.31.240.0/23".parse().unwrap();
+    let run_ids = ["a", "b", "c"].map(|name| RunId::from_data_dir(&data.path().join(name)));
+
+    let results = host.block_on(join_all(run_ids.iter().map(|run_id| HostNetwork::create(run_id, range))));
+    let mut subnets: Vec<String> =
+        results.iter().flatten().map(|network| network.subnet().to_string()).collect();
+    subnets.sort();
+    assert_eq!(subnets, ["172.31.240.0/24", "172.31.241.0/24"]);
+    assert!(results.iter().any(|result| matches!(result, Err(HostError::NoRange { .. }))), "{results:?}");
 }
