@@ -9,6 +9,7 @@ Not here: obtaining upstream's programs, and the differential tester itself (`te
 import argparse
 import collections
 import contextlib
+import ctypes
 import json
 import os
 import random
@@ -20,23 +21,31 @@ import socket
 import subprocess
 import sys
 import tempfile
+import threading
 import time
 from pathlib import Path
 
 import yaml
+from registry import RegistryServer
 
 HERE = Path(__file__).resolve().parent
 PROGRAMS = {
     "conformance": ["e2e.test", "ginkgo", "kubectl"],
     "e2e": ["e2e.test", "ginkgo", "kubectl"],
     "apidiff": ["etcd", "kube-apiserver", "kube-controller-manager", "kubectl"],
+    # This suite is the last, because it moves this process into a network namespace.
+    "node": ["e2e_node.test", "ginkgo", "kubectl", "containerd", "containerd-shim-runc-v2", "ctr", "runc"],
 }
 # The required share of passed specs, in percent.
-TARGETS = {"conformance": 100, "e2e": 99}
+TARGETS = {"conformance": 100, "e2e": 99, "node": 100}
 # A debug build on a busy machine needs about two minutes to start with nodes.
 START_TIMEOUT_SECONDS = 300
 # Linux limits one argument to 128 KiB, and a spec's escaped name has up to about 500 bytes.
 SPECS_PER_ARGUMENT = 200
+# The addresses of the node suite's machine, and of a name server that refuses every query. No network uses them.
+MACHINE_ADDRESS = "192.0.2.10"
+RESOLVER_ADDRESS = "192.0.2.53"
+CLONE_NEWNET = 0x40000000
 
 
 def free_port():
@@ -47,6 +56,10 @@ def free_port():
 
 def succeeds(*command):
     return subprocess.run(command, capture_output=True, check=False).returncode == 0
+
+
+def output(*command):
+    return subprocess.run(command, stdout=subprocess.PIPE, check=True, text=True).stdout.strip()
 
 
 class Processes(contextlib.ExitStack):
@@ -94,7 +107,7 @@ class Processes(contextlib.ExitStack):
             time.sleep(1)
 
 
-def start_fleet(processes, options, node_count):
+def start_fleet(processes, options, node_count, gateway="127.0.0.1"):
     """Starts `roadstead up`, and returns the path of the demo cluster's kubeconfig."""
     data = processes.data / "fleet"
     nodes = [data / f"nodes/node-{number + 1}" for number in range(node_count)]
@@ -118,7 +131,7 @@ def start_fleet(processes, options, node_count):
         "--no-backup",
         "--idle-after=0",
         "--hibernate-after=0",
-        f"--gateway=127.0.0.1:{free_port()}",
+        f"--gateway={gateway}:{free_port()}",
         f"--manager=127.0.0.1:{free_port()}",
     )
     processes.wait_until("the fleet", lambda: "ready in" in (processes.out / "roadstead.log").read_text())
@@ -131,6 +144,128 @@ def start_fleet(processes, options, node_count):
             for archive in Path(options.images).resolve().glob("*.tar"):
                 (node / "images" / archive.name).symlink_to(archive)
     return data / "demo.kubeconfig"
+
+
+def enter_closed_network():
+    """Moves this process into a new network namespace, whose only link leads nowhere."""
+    if ctypes.CDLL(None).unshare(CLONE_NEWNET) != 0:
+        sys.exit("failed to create a network namespace")
+    for command in (
+        "ip link set lo up",
+        "ip link add uplink up type bridge",
+        f"ip address add {MACHINE_ADDRESS}/24 dev uplink",
+        f"ip address add {RESOLVER_ADDRESS}/32 dev lo",
+        "ip route add default dev uplink",
+    ):
+        output(*command.split())
+
+
+def remove_cgroup(name):
+    """Removes a top-level cgroup from every hierarchy. That fails until the kernel has ended its processes."""
+    root = Path("/sys/fs/cgroup")
+    for cgroup in [*root.glob(name), *root.glob(f"*/{name}")]:
+        deadline = time.monotonic() + 60
+        while cgroup.exists() and not succeeds("find", cgroup, "-depth", "-type", "d", "-delete"):
+            if time.monotonic() > deadline:
+                sys.exit(f"failed to remove the cgroup {cgroup}")
+            time.sleep(1)
+
+
+def start_machine(processes, options):
+    """Starts a fleet, and one node in `machine.sh`. Returns the command that enters the machine, and the suite's flags."""
+    enter_closed_network()
+    kubectl = ["kubectl", f"--kubeconfig={start_fleet(processes, options, 0, MACHINE_ADDRESS)}"]
+    join = output(options.binary, "cluster", "join-command", "demo", "--foreground", f"--data={processes.data}/fleet")
+    join = dict(re.findall(r"--(\S+) (\S+)", join))
+
+    archives = sorted(Path(options.images).glob("*.tar"))
+    registry = RegistryServer(archives)
+    threading.Thread(target=registry.serve_forever, daemon=True).start()
+
+    config = {
+        "name": "node-1",
+        "dataDir": "/var/lib/roadstead",
+        "server": join["server"],
+        "tlsServerName": join["tls-server-name"],
+        "bootstrap": {"token": join["token"], "caCertHashes": [join["discovery-token-ca-cert-hash"]]},
+        # The suite looks for /kubepods.
+        "cgroupRoot": "/",
+        "pods": {"staticPodPath": "/etc/kubernetes/manifests"},
+    }
+    files = {
+        "etc/node.yaml": json.dumps(config),
+        "etc/hostname": "node-1\n",
+        "etc/hosts": f"127.0.0.1 localhost\n{MACHINE_ADDRESS} node-1\n",
+        "etc/resolv.conf": f"nameserver {RESOLVER_ADDRESS}\n",
+        # One spec has a RuntimeClass with this handler.
+        "etc/containerd/conf.d/suite.toml": (
+            'version = 2\n[plugins."io.containerd.grpc.v1.cri".containerd.runtimes.test-handler]\n'
+            'runtime_type = "io.containerd.runc.v2"\n'
+        ),
+        "var/lib/roadstead/certs.d/_default/hosts.toml": f'[host."http://127.0.0.1:{registry.server_port}"]\n',
+    }
+    root = processes.data / "machine"
+    for directory in ("etc/kubernetes/manifests", "usr/local/bin", "var/lib/roadstead/images"):
+        (root / directory).mkdir(parents=True)
+    for path, text in files.items():
+        (root / path).parent.mkdir(parents=True, exist_ok=True)
+        (root / path).write_text(text)
+    for archive in archives:
+        shutil.copy(archive, root / "var/lib/roadstead/images")
+    for program in PROGRAMS["node"]:
+        shutil.copy(options.upstream / program, root / "usr/local/bin")
+    shutil.copy(options.binary, root / "usr/local/bin/roadstead")
+
+    processes.callback(remove_cgroup, processes.data.name)
+    machine = processes.start(
+        "machine",
+        *"unshare --mount --pid --uts --ipc --fork --kill-child".split(),
+        *["bash", HERE / "machine.sh", root, processes.data.name, processes.out],
+        *"roadstead node run --config=/etc/node.yaml".split(),
+    )
+    # unshare ignores SIGTERM.
+    processes.callback(machine.kill)
+    processes.wait_until("the node", lambda: succeeds(*kubectl, "wait", "--for=condition=Ready", "node/node-1"))
+
+    namespaces = {"mount": "mnt", "pid": "pid_for_children", "uts": "uts", "ipc": "ipc"}
+    enter = ["nsenter", *(f"--{kind}=/proc/{machine.pid}/ns/{file}" for kind, file in namespaces.items())]
+    return [*enter, "env", "-i", "PATH=/usr/local/bin:/usr/sbin:/usr/bin"], start_proxies(processes, kubectl)
+
+
+def start_proxies(processes, kubectl):
+    """Serves the API and the kubelet in the way that the node suite expects. Returns the suite's flags."""
+    # The suite can authenticate only with a token.
+    output(*kubectl, "create", "serviceaccount", "suite")
+    binding = "create clusterrolebinding suite --clusterrole=cluster-admin --serviceaccount=default:suite"
+    output(*kubectl, *binding.split())
+    token = output(*kubectl, "create", "token", "suite", "--duration=24h")
+
+    # Some specs read statistics from the kubelet's read-only port. Ours has none, so this proxy stands in for it.
+    processes.start(
+        "read-only-port",
+        *"kubectl proxy --kubeconfig=/dev/null --address=0.0.0.0 --port=10255 --disable-filter".split(),
+        *["--server=https://127.0.0.1:10250", "--insecure-skip-tls-verify", f"--token={token}"],
+    )
+
+    # The specs look up that port in /configz, so the API's proxy serves a copy that names it.
+    path = "/api/v1/nodes/node-1/proxy/configz"
+    processes.wait_until("the kubelet's server", lambda: succeeds(*kubectl, "get", "--raw", path))
+    configz = json.loads(output(*kubectl, "get", "--raw", path))
+    configz["kubeletconfig"]["readOnlyPort"] = 10255
+    (processes.data / "configz").mkdir()
+    (processes.data / "configz/index.html").write_text(json.dumps(configz))
+    processes.start("api-proxy", *kubectl, "proxy", "--disable-filter", "--www=configz", f"--www-prefix={path}")
+    processes.wait_until("the API's proxy", lambda: "Starting" in (processes.out / "api-proxy.log").read_text())
+
+    return [
+        "--conformance",
+        "--start-services=false",
+        "--prepull-images=false",
+        "--node-name=node-1",
+        "--dns-domain=cluster.local",
+        "--host=http://127.0.0.1:8001",
+        f"--bearer-token={token}",
+    ]
 
 
 def start_upstream(processes, apiserver_flags):
@@ -259,19 +394,24 @@ def read_report(path):
 def select_specs(suite, options, out):
     """Returns the names of the specs to run."""
     report = out / "all-specs.json"
-    subprocess.run(
-        ["e2e.test", "--ginkgo.dry-run", f"--ginkgo.json-report={report}"], check=True, stdout=subprocess.DEVNULL
-    )
+    program = PROGRAMS[suite][0]
+    # e2e_node.test creates a directory in its working directory.
+    dry_run = [program, "--ginkgo.dry-run", f"--ginkgo.json-report={report}"]
+    subprocess.run(dry_run, check=True, stdout=subprocess.DEVNULL, cwd=out)
     names = sorted(name for name, result in read_report(report).items() if result["LeafNodeType"] == "It")
     report.unlink()
     if suite == "conformance":
         names = [name for name in names if "[Conformance]" in name]
     else:
+        exclusions = HERE / "exclusions.yaml"
+        if suite == "node":
+            names = [name for name in names if re.search(r"\[NodeConformance\]|Containers Lifecycle", name)]
+            exclusions = HERE / "node-exclusions.yaml"
         excluded = set()
-        for pattern in (p for entry in yaml.safe_load((HERE / "exclusions.yaml").read_text()) for p in entry["specs"]):
+        for pattern in (p for entry in yaml.safe_load(exclusions.read_text()) for p in entry["specs"]):
             matches = set(filter(re.compile(pattern).search, names))
             if not matches:
-                sys.exit(f"exclusions.yaml: no spec matches {pattern}; is e2e.test from Kubernetes 1.36?")
+                sys.exit(f"{exclusions.name}: no spec matches {pattern}; is {program} from Kubernetes 1.36?")
             excluded |= matches
         names = [name for name in names if name not in excluded]
     names = [
@@ -297,14 +437,20 @@ def run_specs(suite, options, out):
     batches = {"parallel": [name for name in names if name not in serial], "serial": serial}
     results, problems = {}, []
     with Processes(out) as processes:
-        kubeconfig = start_fleet(processes, options, 2)
+        if suite == "node":
+            enter, flags = start_machine(processes, options)
+            title, program = "E2eNode Suite", "/usr/local/bin/e2e_node.test"
+        else:
+            enter, flags = [], [f"--kubeconfig={start_fleet(processes, options, 2)}", "--provider=skeleton"]
+            title, program = "Kubernetes e2e suite", shutil.which("e2e.test")
         for batch, specs in filter(lambda item: item[1], batches.items()):
             print(f"{suite}: running {len(specs)} {batch} specs; see {out}/{batch}.log", file=sys.stderr)
             chunks = (specs[start : start + SPECS_PER_ARGUMENT] for start in range(0, len(specs), SPECS_PER_ARGUMENT))
-            focus = [f"--focus=^Kubernetes e2e suite (?:{'|'.join(map(re.escape, chunk))})$" for chunk in chunks]
+            focus = [f"--focus=^{title} (?:{'|'.join(map(re.escape, chunk))})$" for chunk in chunks]
             procs = 1 if batch == "serial" else min(options.procs, len(specs))
             processes.start(
                 batch,
+                *enter,
                 "ginkgo",
                 f"--procs={procs}",
                 f"--seed={options.seed}",
@@ -315,10 +461,9 @@ def run_specs(suite, options, out):
                 f"--output-dir={out}",
                 f"--json-report={batch}.json",
                 *focus,
-                shutil.which("e2e.test"),
+                program,
                 "--",
-                f"--kubeconfig={kubeconfig}",
-                "--provider=skeleton",
+                *flags,
                 "--disable-log-dump",
             ).wait()
             report = read_report(out / f"{batch}.json")
@@ -340,7 +485,7 @@ def summarize(suite, results, problems, out):
             if result["State"] != "passed":
                 file.write(f"{result['State']}: {name}\n    {message[:400]}\n")
             # A spec that skips itself gives a reason. Without one, Ginkgo skipped it after a failure or an interrupt.
-            if suite == "e2e" and result["State"] == "skipped" and message:
+            if suite != "conformance" and result["State"] == "skipped" and message:
                 continue
             sig = re.search(r"sig-[\w-]+|$", name)[0]
             counted[sig] += 1
@@ -410,7 +555,9 @@ def missing_prerequisites(options, suites):
     if "apidiff" in suites and not shutil.which("openssl"):
         missing.append("openssl is not installed")
     if set(suites) & TARGETS.keys() and os.geteuid() != 0:
-        missing.append("the suites conformance and e2e start nodes, which need root")
+        missing.append("the suites conformance, e2e and node start nodes, which need root")
+    if "node" in suites and (not options.images or "://" in options.images):
+        missing.append("the suite node has no network access, and needs --images with a directory")
     if options.images and "://" not in options.images and not any(Path(options.images).glob("*.tar")):
         missing.append(f"{options.images} contains no .tar file")
     return missing

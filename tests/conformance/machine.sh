@@ -1,0 +1,70 @@
+#!/bin/bash
+# The init process of a machine for upstream's node suite, whose specs change the machine that they run on.
+# Start it in new mount, PID, UTS and IPC namespaces, and in a network namespace that is not the host's.
+#
+# Usage: machine.sh ROOT CGROUP SHARED COMMAND...
+#
+# ROOT becomes the root directory, and its files replace the host's in /etc and /usr/local. CGROUP is the name of a new
+# cgroup, which becomes the root cgroup; the caller removes it. SHARED is a directory of the host that stays writable.
+set -eu
+root=$1 cgroup=$2 shared=$3
+
+# The root of a cgroup namespace is the cgroup of the process that creates it.
+if [ -z "${HAS_CGROUP_NAMESPACE:-}" ]; then
+    findmnt --list --noheadings --types cgroup,cgroup2 --output TARGET | while read -r hierarchy; do
+        mkdir "$hierarchy/$cgroup"
+        # A new cpuset of cgroup v1 accepts no process until it has CPUs and memory.
+        for file in cpuset.cpus cpuset.mems; do
+            if [ -e "$hierarchy/$file" ]; then cat "$hierarchy/$file" >"$hierarchy/$cgroup/$file"; fi
+        done
+        echo $$ >"$hierarchy/$cgroup/cgroup.procs"
+    done
+    HAS_CGROUP_NAMESPACE=1 exec unshare --cgroup bash "$0" "$@"
+fi
+shift 3
+
+mount --bind "$root" "$root"
+cd "$root"
+mkdir -p dev etc opt proc root rootfs run sys tmp usr/local var/{lib,log,tmp} ".$shared"
+chmod 1777 tmp var/tmp
+ln -s /run var/run
+cp -an /etc/{alternatives,group,ld.so.cache,machine-id,nsswitch.conf,os-release,passwd,protocols,services} etc
+mount --bind "$shared" ".$shared"
+mount --rbind /dev dev
+mount -t tmpfs tmpfs run
+
+# The host's programs are read-only.
+mv usr/local local
+mount --bind -o ro /usr usr
+mount --bind local usr/local
+cp -P /bin /lib* /sbin .
+
+mount -t sysfs -o ro sysfs sys
+findmnt --list --noheadings --submounts --output FSTYPE,TARGET,FS-OPTIONS /sys/fs/cgroup |
+    while read -r type target options; do
+        mkdir -p ".$target"
+        mount -t "$type" -o "rw${options#r[ow]}" "$type" ".$target"
+    done
+if [ -e sys/fs/cgroup/cgroup.controllers ]; then
+    # A cgroup of version 2 has either processes or controllers for its children.
+    mkdir sys/fs/cgroup/init
+    echo $$ >sys/fs/cgroup/init/cgroup.procs
+fi
+
+# The suite validates the system in /rootfs. A pod with a user namespace also needs one /proc that is not masked.
+mount -t proc proc proc
+mount --rbind . rootfs
+
+# These kernel settings belong to the whole host.
+for settings in proc/sys/{fs,kernel,vm}; do
+    mount --bind -o ro "$settings" "$settings"
+done
+
+pivot_root . opt
+umount --lazy /opt
+mount --make-rshared /
+hostname "$(cat /etc/hostname)"
+
+# Waiting also reaps the orphans of this PID namespace.
+env -i PATH=/usr/local/bin:/usr/sbin:/usr/bin "$@" &
+wait $!
