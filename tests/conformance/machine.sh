@@ -9,16 +9,21 @@
 set -eu
 root=$1 cgroup=$2 shared=$3
 
-# The root of a cgroup namespace is the cgroup of the process that creates it.
-if [ -z "${HAS_CGROUP_NAMESPACE:-}" ]; then
-    findmnt --list --noheadings --types cgroup,cgroup2 --output TARGET | while read -r hierarchy; do
-        mkdir "$hierarchy/$cgroup"
+# Moves this process into a new top-level cgroup of every hierarchy.
+enter_cgroup() {
+    findmnt --list --noheadings --types cgroup,cgroup2 --output TARGET | grep ^/sys/ | while read -r hierarchy; do
+        mkdir "$hierarchy/$1"
         # A new cpuset of cgroup v1 accepts no process until it has CPUs and memory.
         for file in cpuset.cpus cpuset.mems; do
-            if [ -e "$hierarchy/$file" ]; then cat "$hierarchy/$file" >"$hierarchy/$cgroup/$file"; fi
+            if [ -e "$hierarchy/$1/$file" ]; then cat "$hierarchy/$file" >"$hierarchy/$1/$file"; fi
         done
-        echo $$ >"$hierarchy/$cgroup/cgroup.procs"
+        echo $$ >"$hierarchy/$1/cgroup.procs"
     done
+}
+
+# The root of a cgroup namespace is the cgroup of the process that creates it.
+if [ -z "${HAS_CGROUP_NAMESPACE:-}" ]; then
+    enter_cgroup "$cgroup"
     HAS_CGROUP_NAMESPACE=1 exec unshare --cgroup bash "$0" "$@"
 fi
 shift 3
@@ -45,11 +50,6 @@ findmnt --list --noheadings --submounts --output FSTYPE,TARGET,FS-OPTIONS /sys/f
         mkdir -p ".$target"
         mount -t "$type" -o "rw${options#r[ow]}" "$type" ".$target"
     done
-if [ -e sys/fs/cgroup/cgroup.controllers ]; then
-    # A cgroup of version 2 has either processes or controllers for its children.
-    mkdir sys/fs/cgroup/init
-    echo $$ >sys/fs/cgroup/init/cgroup.procs
-fi
 
 # The suite validates the system in /rootfs. A pod with a user namespace also needs one /proc that is not masked.
 mount -t proc proc proc
@@ -65,6 +65,9 @@ umount --lazy /opt
 mount --make-rshared /
 hostname "$(cat /etc/hostname)"
 
+# As on a real machine, no service runs in the root cgroup. The Summary API reports a service's usage by its cgroup.
+enter_cgroup system
+
 # Waiting also reaps the orphans of this PID namespace.
-env -i PATH=/usr/local/bin:/usr/sbin:/usr/bin "$@" &
+env -i PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin "$@" &
 wait $!

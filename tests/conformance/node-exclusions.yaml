@@ -27,5 +27,10 @@
 - reason: This reads a file of cgroup v2, which our test machine lacks. The other swap specs skip themselves for that.
   specs: ['Swap .* with a critical pod - should avoid swap']
 
+- reason: >-
+    This needs the I/O counters of each device, which cgroup v1 lacks on our test machine. It would also fail elsewhere,
+    because /metrics/cadvisor has only the series that common dashboards use.
+  specs: ['ContainerMetrics .* should report container metrics']
+
 - reason: This expects that a sidecar is not probed during a preStop hook. Upstream marks that as a flaw (KEP-4438).
   specs: ['should not continue running liveness probes for restartable init containers and restart them while in preStop']

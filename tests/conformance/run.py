@@ -46,6 +46,14 @@ SPECS_PER_ARGUMENT = 200
 MACHINE_ADDRESS = "192.0.2.10"
 RESOLVER_ADDRESS = "192.0.2.53"
 CLONE_NEWNET = 0x40000000
+# One spec needs the runtime handler `test-handler`, which the node's settings cannot add to containerd's configuration.
+CONTAINERD_WRAPPER = """#!/bin/sh
+if [ "$1" = --config ] && ! grep -q test-handler "$2"; then
+    echo '[plugins."io.containerd.grpc.v1.cri".containerd.runtimes.test-handler]
+runtime_type = "io.containerd.runc.v2"' >>"$2"
+fi
+exec /usr/local/bin/containerd "$@"
+"""
 
 
 def free_port():
@@ -197,11 +205,7 @@ def start_machine(processes, options):
         "etc/hostname": "node-1\n",
         "etc/hosts": f"127.0.0.1 localhost\n{MACHINE_ADDRESS} node-1\n",
         "etc/resolv.conf": f"nameserver {RESOLVER_ADDRESS}\n",
-        # One spec has a RuntimeClass with this handler.
-        "etc/containerd/conf.d/suite.toml": (
-            'version = 2\n[plugins."io.containerd.grpc.v1.cri".containerd.runtimes.test-handler]\n'
-            'runtime_type = "io.containerd.runc.v2"\n'
-        ),
+        "usr/local/sbin/containerd": CONTAINERD_WRAPPER,
         "var/lib/roadstead/certs.d/_default/hosts.toml": f'[host."http://127.0.0.1:{registry.server_port}"]\n',
     }
     root = processes.data / "machine"
@@ -210,6 +214,7 @@ def start_machine(processes, options):
     for path, text in files.items():
         (root / path).parent.mkdir(parents=True, exist_ok=True)
         (root / path).write_text(text)
+    (root / "usr/local/sbin/containerd").chmod(0o755)
     for archive in archives:
         shutil.copy(archive, root / "var/lib/roadstead/images")
     for program in PROGRAMS["node"]:
