@@ -5,10 +5,13 @@
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use base_poll::Wait;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use client_rest::ManagerClient;
 use dev_testkit::{FleetOptions, Kubectl, TestFleet, is_root};
 use fleet_model::dry_run::{ChangeImpact, DryRun};
@@ -29,6 +32,22 @@ async fn creates_and_deletes_machines_and_load_balancers() -> Result<()> {
     let scenario = CloudScenario { kubectl: fleet.kubectl(), client: fleet.client()?, fleet: &fleet };
     let outcome = scenario.run().await;
     fleet.with_diagnostics(outcome)
+}
+
+/// Returns a client with a copy of the certificate and key of the node in `data_dir`.
+pub fn kubectl_with_copied_key(fleet: &TestFleet, data_dir: &Path) -> Result<Kubectl> {
+    let pem = STANDARD.encode(std::fs::read(data_dir.join("pki/client.pem"))?);
+    let mut config: Value = base_yaml::from_str(&std::fs::read_to_string(fleet.demo_kubeconfig())?)?;
+    config["users"][0]["user"] = json!({"client-certificate-data": pem, "client-key-data": pem});
+    let file = fleet.data().join(format!("copied-{}.conf", rand::random::<u64>()));
+    std::fs::write(&file, config.to_string())?;
+    Ok(Kubectl::new(&file))
+}
+
+pub fn check_is_unauthorized(client: &Kubectl) -> Result<()> {
+    let output = client.run("get --raw /api/v1/services")?;
+    ensure!(output.stderr.contains("Unauthorized"), "{output:?}");
+    Ok(())
 }
 
 struct CloudScenario<'a> {
@@ -274,12 +293,24 @@ spec:
     }
 
     async fn shrinking_a_pool_deletes_machines(&self) -> Result<()> {
+        let mut thieves = Vec::new();
+        for machine in std::fs::read_dir(self.fleet.data().join("cloud-local/machines"))? {
+            let dir = machine?.path().join("node");
+            thieves.push((kubectl_with_copied_key(self.fleet, &dir)?, dir));
+        }
+
         self.resize(1).await?;
         self.wait_for_pool(1).await?;
         self.wait_until("one machine is left", || self.check_machine_count(1).map(|()| true).or(Ok(false)))?;
         self.wait_until("one Node of the pool is left", || {
             Ok(self.kubectl.ok("get nodes -o name")?.matches("workers-").count() == 1)
         })?;
+
+        ensure!(thieves.len() == 2);
+        for (thief, dir) in thieves {
+            if dir.exists() { thief.ok("get services").map(drop)? } else { check_is_unauthorized(&thief)? }
+        }
+
         // The evicted pods run on the remaining node.
         self.kubectl.ok("rollout status deployment/blue --timeout=90s")?;
         self.wait_for_response(&self.address("blue")?, "blue-")

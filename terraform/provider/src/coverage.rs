@@ -69,7 +69,7 @@ const EXEMPT: &[(&str, &str)] = &[
         "a one-time action on a cluster",
         "start_cluster_key_rotation finish_cluster_key_rotation rotate_data_key",
     ),
-    ("a one-time action on a cluster", "recover_cluster purge_deleted_cluster cancel_operation"),
+    ("a one-time action on a cluster", "recover_cluster purge_deleted_cluster cancel_operation revoke_node"),
     (
         "a one-time action on a machine; `roadstead_node_pool` declares only their number and settings",
         "remove_machine replace_machine reboot_machine",

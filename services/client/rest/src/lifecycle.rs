@@ -5,6 +5,7 @@ use fleet_model::boot_log::BootLog;
 use fleet_model::cluster_status::ClusterStatus;
 use fleet_model::defaults::Defaults;
 use fleet_model::dry_run::{ChangeImpact, DryRun};
+use fleet_model::node_revocation::RevokeNode;
 use fleet_model::permissions::Permissions;
 use fleet_model::{
     AccessRepair, Cluster, ClusterRef, CreateCluster, CreateJoinToken, CreateKubeconfig, CreateNodePool,
@@ -161,6 +162,18 @@ impl ManagerClient {
         id: &str,
     ) -> Result<()> {
         self.delete(&format!("{}/join-tokens/{}", cluster_path(org, cluster), encode_segment(id))).await
+    }
+
+    /// Revokes the client certificates of a node.
+    pub async fn revoke_node(
+        &self,
+        org: &Slug,
+        cluster: impl Into<ClusterRef>,
+        node: &str,
+        request: &RevokeNode,
+    ) -> Result<()> {
+        let path = format!("{}/nodes/{}/revoke", cluster_path(org, cluster), encode_segment(node));
+        self.request(reqwest::Method::POST, &path, Some(request)).await.map(drop)
     }
 
     /// Restores the cluster's default roles and bindings.

@@ -308,6 +308,8 @@ pub trait CloudLedger: Send + Sync + 'static {
     async fn discard(&self, token: &ClientToken) -> Result<(), LedgerError>;
     /// Replaces an entry with a line of the receipt.
     async fn close(&self, token: &ClientToken, line: &DeletedResource) -> Result<(), LedgerError>;
+    /// Revokes the certificates of the node whose machine is gone. It is durable on a quorum when this returns.
+    async fn revoke_node(&self, name: &str) -> Result<(), LedgerError>;
     /// Returns the autoscaler's record of its recent scale-ups, which is empty if none has been stored.
     async fn load_scale_ups(&self) -> Result<Vec<u8>, LedgerError>;
     /// Replaces the autoscaler's record. It is durable on a quorum when this returns.

@@ -39,6 +39,7 @@ mod volumes;
 struct MemoryLedger {
     entries: Mutex<BTreeMap<ClientToken, LedgerEntry>>,
     receipt_lines: Mutex<Vec<DeletedResource>>,
+    revoked_nodes: Mutex<BTreeSet<String>>,
     scale_ups: Mutex<Vec<u8>>,
     draining: Mutex<bool>,
     is_recoverable: Mutex<bool>,
@@ -68,6 +69,11 @@ impl CloudLedger for TermLedger {
     async fn put(&self, entry: &LedgerEntry) -> Result<(), LedgerError> {
         self.check()?;
         self.0.entries.lock().insert(entry.token.clone(), entry.clone());
+        Ok(())
+    }
+    async fn revoke_node(&self, name: &str) -> Result<(), LedgerError> {
+        self.check()?;
+        self.0.revoked_nodes.lock().insert(name.to_owned());
         Ok(())
     }
     async fn load_scale_ups(&self) -> Result<Vec<u8>, LedgerError> {
@@ -350,6 +356,8 @@ async fn pool_scales_up_down_and_is_deleted() {
     }
     cluster.until_joined(1).await;
     cluster.until("one node is left", |cluster| cluster.api.all(&NODES).len() == 1).await;
+    let revoked = cluster.ledger.revoked_nodes.lock().clone();
+    assert!(revoked.len() == 2 && !revoked.contains(&cluster.cloud.machines()[0].name), "{revoked:?}");
 
     cluster.api.all(&PODS).iter().for_each(|pod| {
         cluster.api.remove(&PODS, "default", pod["metadata"]["name"].as_str().unwrap());

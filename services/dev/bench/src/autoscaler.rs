@@ -107,6 +107,9 @@ impl CloudLedger for NoStorage {
     async fn put(&self, _: &LedgerEntry) -> Result<(), LedgerError> {
         Ok(())
     }
+    async fn revoke_node(&self, _: &str) -> Result<(), LedgerError> {
+        Ok(())
+    }
     async fn load_scale_ups(&self) -> Result<Vec<u8>, LedgerError> {
         Ok(Vec::new())
     }

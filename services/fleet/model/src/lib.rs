@@ -43,6 +43,7 @@ pub mod member_disk;
 pub mod merge_patch;
 pub mod network;
 pub mod node_encryption;
+pub mod node_revocation;
 mod operation;
 pub mod permissions;
 pub mod placement;

@@ -105,7 +105,11 @@ pub async fn start(plane: &Arc<ControlPlane>, options: &ClusterOptions) -> Resul
 fn controller_config(options: &ClusterOptions) -> ControllerManagerConfig {
     let pki = &options.pki;
     let issuer = pki.issuer().clone();
-    let signer = ClusterSigner { ca: pki.ca().clone(), serving_names: Box::new(|| Some(Default::default())) };
+    let signer = ClusterSigner {
+        ca: pki.ca().clone(),
+        serving_names: Box::new(|| Some(Default::default())),
+        key_space: None,
+    };
     ControllerManagerConfig {
         version: options.version,
         system_objects: Some(SystemObjects {

@@ -9,7 +9,8 @@ use base64::engine::general_purpose::STANDARD;
 use http_body_util::BodyExt;
 use hyper_util::rt::TokioIo;
 use serde_json::{Value, json};
-use tenant_auth::{ClusterAccessEntry, ClusterPki, CredentialOrigin, UserRevocation};
+use store_mvcc::WriteCommand;
+use tenant_auth::{ClusterAccessEntry, ClusterPki, CredentialOrigin, UserRevocation, revoked_nodes};
 use tokio::io::AsyncReadExt;
 
 use crate::nodes::cluster_with_node;
@@ -70,6 +71,41 @@ async fn revocation_ends_only_the_streams_of_its_user() {
     }
     let event = other_watch.body_mut().frame().await.unwrap().unwrap().into_data().unwrap();
     assert!(event.starts_with(br#"{"type":"ADDED""#));
+}
+
+#[tokio::test]
+async fn a_revoked_node_is_refused_until_it_joins_again() {
+    let cluster = cluster_with_node().await;
+    let group = cluster.plane.registry().group();
+    let revoke = async || {
+        let ops = vec![revoked_nodes::revoke_op("n1", Timestamp::now())];
+        group.write(WriteCommand { ops, ..WriteCommand::default() }).await.unwrap();
+        revoked_nodes::required_group(group.space(), "system:node:n1").unwrap()
+    };
+    let issue = |node: &str, groups: &[&str]| {
+        let groups = [&["system:nodes"], groups].concat();
+        cluster.pki.issue_client(&format!("system:node:{node}"), &groups, HOUR).unwrap()
+    };
+    let watch = async |client: &CertificateAndKey| {
+        cluster.send_streaming(Some(client), "GET", "/api/v1/services?watch=true", &[], "").await
+    };
+
+    let original = issue("n1", &[]);
+    let open_watch = watch(&original).await;
+    assert_eq!(open_watch.status(), 200);
+    let rejoined = issue("n1", &[&revoke().await]);
+    tokio::time::timeout(TIMEOUT, open_watch.into_body().collect()).await.unwrap().unwrap();
+
+    for (case, client, expected) in [
+        ("the revoked certificate", &original, 401),
+        ("a renewal that was signed too late", &issue("n1", &[]), 401),
+        ("a new join", &rejoined, 200),
+        ("another node", &issue("n2", &[]), 200),
+    ] {
+        assert_eq!(watch(client).await.status(), expected, "{case}");
+    }
+    revoke().await;
+    assert_eq!(watch(&rejoined).await.status(), 401);
 }
 
 #[tokio::test]

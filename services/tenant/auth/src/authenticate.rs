@@ -37,6 +37,7 @@ use crate::origin::{
 use crate::pki::{ClusterPki, PkiEntryError};
 use crate::rbac::access_entries::ClusterAccessEntry;
 use crate::revocations::{RevocationList, UserRevocation};
+use crate::revoked_nodes::{self, REJOINED_GROUP_PREFIX};
 use crate::stored;
 use crate::token::{ISSUER, ObjectRef, TokenClaims, TokenError, TokenKeys};
 use crate::user_token::{self, UserClaims};
@@ -258,6 +259,12 @@ impl Authenticator {
     /// Returns the reason, for the log, if `chain` is no longer valid.
     fn check(&self, chain: &CredentialChain, now: Timestamp) -> Result<(), String> {
         chain.check(&self.revocations, now)?;
+        if let Some(IssuedCredential { user, .. }) = &chain.presented
+            && let Some(group) = revoked_nodes::required_group(&self.key_space, user)
+            && chain.rejoined_group != Some(group)
+        {
+            return Err(format!("the certificate of {user} is revoked"));
+        }
         for origin in chain.binding_origins() {
             if self.access_entries.load_full().is_some_and(|entries| !origin.keeps_access(&entries)) {
                 return Err(format!("the access entries of {} have changed", origin.credential.user));
@@ -664,6 +671,7 @@ pub(crate) fn user_from_certificate(
     let mut chain = CredentialChain::new(CredentialKind::ClientCertificate, credential, &groups);
     chain.origins = origins;
     chain.requester = requester;
+    chain.rejoined_group = groups.iter().find(|group| group.starts_with(REJOINED_GROUP_PREFIX)).cloned();
 
     let id = format!("X509SHA256={}", hex::encode(Sha256::digest(der)));
     let extra = BTreeMap::from([("authentication.kubernetes.io/credential-id".to_owned(), vec![id])]);

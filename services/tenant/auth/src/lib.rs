@@ -29,6 +29,7 @@ pub mod policy;
 mod rbac;
 pub mod review;
 mod revocations;
+pub mod revoked_nodes;
 mod rotation;
 mod stored;
 mod token;

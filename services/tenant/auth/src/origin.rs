@@ -11,6 +11,7 @@ use std::fmt;
 use jiff::Timestamp;
 use tenant_client::UserInfo;
 
+use crate::constrained_impersonation::NODE_PREFIX;
 use crate::rbac::access_entries::{ClusterAccessEntry, ROLE_GROUPS, limited_access_digest};
 use crate::revocations::{RevocationList, is_manager_user};
 
@@ -160,6 +161,8 @@ pub struct CredentialChain {
     pub(crate) origins: Vec<CredentialOrigin>,
     /// The user who requested a certificate that has no origin.
     pub(crate) requester: Option<String>,
+    /// The group with which a node's certificate outlives a revocation of the node's name.
+    pub(crate) rejoined_group: Option<String>,
 }
 
 impl CredentialChain {
@@ -198,6 +201,11 @@ impl CredentialChain {
     pub fn issued_by_manager(&self) -> Option<&IssuedCredential> {
         let is_derived = !self.origins.is_empty() || self.requester.is_some();
         self.presented.as_ref().filter(|presented| !is_derived && is_manager_user(&presented.user))
+    }
+
+    /// Returns true if the client has presented a credential in the name of a node.
+    pub fn is_of_node(&self) -> bool {
+        self.presented.as_ref().is_some_and(|presented| presented.user.starts_with(NODE_PREFIX))
     }
 
     /// Returns the first second in which the chain is invalid, or `None` if it has no end.

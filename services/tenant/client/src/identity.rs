@@ -127,7 +127,15 @@ impl<T: tokio::io::AsyncRead + tokio::io::AsyncWrite + Send + Unpin> NodeStream 
 #[async_trait]
 pub trait NodeDialer: Send + Sync + 'static {
     /// Connects to `address` (such as `127.0.0.1:10250` or `10.244.0.7:8080`) from `node`.
-    async fn dial(&self, node: &str, address: std::net::SocketAddr) -> std::io::Result<Box<dyn NodeStream>>;
+    ///
+    /// A connection for a user has an `owner`, which is usually a namespace. It fails with `ResourceBusy` if the owner
+    /// has used up its share of the tunnel. The control plane's own connections have none, and a reserve of their own.
+    async fn dial(
+        &self,
+        node: &str,
+        address: std::net::SocketAddr,
+        owner: Option<&str>,
+    ) -> std::io::Result<Box<dyn NodeStream>>;
     /// Returns the nodes that have an open tunnel. Used to choose a node through which to reach a Service.
     fn connected(&self) -> Vec<String>;
 }

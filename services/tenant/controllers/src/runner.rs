@@ -35,7 +35,7 @@ pub trait CertificateSigner: Send + Sync + 'static {
 }
 
 /// The allowed properties of a certificate.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SignProfile {
     /// The signer name, such as `kubernetes.io/kube-apiserver-client-kubelet`.
     pub signer_name: String,
@@ -47,6 +47,8 @@ pub struct SignProfile {
     pub origins: Vec<String>,
     /// From `spec.username`.
     pub requester: String,
+    /// From `spec.groups`.
+    pub requester_groups: Vec<String>,
 }
 
 /// An error from [`CertificateSigner::sign`].
@@ -470,8 +472,8 @@ impl PlanExecutor {
         let Some(signer) = &self.signer else { return Ok(()) };
         let request = object.get_str("spec.request").and_then(|text| BASE64.decode(text).ok());
         let request = request.and_then(|bytes| String::from_utf8(bytes).ok());
-        let usages =
-            object.get_array("spec.usages").iter().filter_map(|item| item.as_str().map(str::to_owned));
+        let strings =
+            |path| object.get_array(path).iter().filter_map(|item| item.as_str().map(str::to_owned));
         let lifetime =
             object.get_i64("spec.expirationSeconds").and_then(|seconds| u64::try_from(seconds).ok());
 
@@ -481,10 +483,11 @@ impl PlanExecutor {
 
         let profile = SignProfile {
             signer_name: profile.to_owned(),
-            usages: usages.collect(),
+            usages: strings("spec.usages").collect(),
             lifetime: lifetime.map(Duration::from_secs),
             origins: origins.collect(),
             requester: object.get_str("spec.username").unwrap_or_default().to_owned(),
+            requester_groups: strings("spec.groups").collect(),
         };
 
         let signed = match request {

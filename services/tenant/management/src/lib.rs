@@ -2,7 +2,7 @@
 //!
 //! [`join_tokens`] lets machines join, and publishes the ConfigMaps that kubeadm needs ([`KubeadmConfig`]).
 //! [`ClusterSigner`] signs approved certificate requests, [`addons`] installs add-ons, and [`agent_updates`] offers
-//! a new agent to the nodes. All of them work through the cluster's own API server.
+//! a new agent to the nodes. All of them work through the cluster's own API server. [`revoke_node`] ends a node's access.
 //!
 //! Not here: upstream's controllers (`tenant-controllers`), and the decisions of when to run these and with which
 //! settings (`cell-server`).
@@ -11,6 +11,7 @@ pub mod addons;
 pub mod agent_updates;
 pub mod join_tokens;
 mod kubeadm;
+mod node_revocation;
 mod signer;
 
 use std::sync::Arc;
@@ -19,6 +20,7 @@ use tenant_apiserver::ControlPlane;
 use tenant_client::{SharedApi, UserInfo};
 
 pub use kubeadm::KubeadmConfig;
+pub use node_revocation::revoke_node;
 pub use signer::{ClusterSigner, ServingNames};
 
 /// Returns an API client with the manager's identity, which appears in the audit log.

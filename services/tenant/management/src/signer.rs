@@ -7,6 +7,8 @@ use std::time::Duration;
 use api_machinery::truncate_text;
 use base_clock::Timestamp;
 use base_net::pki::{Ca, CertificateProfile, PkiError, YEAR};
+use store_mvcc::KeySpace;
+use tenant_auth::revoked_nodes::{self, REJOINED_GROUP_PREFIX};
 use tenant_auth::{CredentialOrigin, MAX_ORIGINS, ORIGIN_GROUP_PREFIX, REQUESTER_GROUP_PREFIX};
 use tenant_controllers::{CertificateSigner, SignError, SignProfile};
 use x509_parser::certification_request::X509CertificationRequest;
@@ -37,6 +39,8 @@ pub struct ClusterSigner {
     /// closed. A certificate for one of them could impersonate the API server, so it is never signed, even if
     /// approved.
     pub serving_names: Box<dyn Fn() -> Option<ServingNames> + Send + Sync>,
+    /// Has the revocations of nodes. It is `None` in the test server, which revokes none.
+    pub key_space: Option<Arc<KeySpace>>,
 }
 
 /// The cluster IP of the `kubernetes` Service.
@@ -108,6 +112,18 @@ fn bind_to_origins(
     Ok(())
 }
 
+/// Lets a machine join under the name of a revoked node. A node that renews its certificate keeps its own group, so a
+/// request that it made before its revocation yields a revoked certificate.
+fn bind_to_join(requested: &mut CertificateProfile, profile: &SignProfile, key_space: &KeySpace) {
+    requested.organizations.retain(|organization| !organization.starts_with(REJOINED_GROUP_PREFIX));
+    let group = if profile.requester == requested.common_name {
+        profile.requester_groups.iter().find(|group| group.starts_with(REJOINED_GROUP_PREFIX)).cloned()
+    } else {
+        revoked_nodes::required_group(key_space, &requested.common_name)
+    };
+    requested.organizations.extend(group);
+}
+
 impl CertificateSigner for ClusterSigner {
     fn sign(&self, request_pem: &str, profile: &SignProfile) -> Result<String, SignError> {
         let bad_request = |reason: &str| SignError::BadRequest(reason.to_owned());
@@ -177,6 +193,9 @@ impl CertificateSigner for ClusterSigner {
         }
 
         bind_to_origins(&mut requested, profile, Timestamp::now())?;
+        if let Some(key_space) = &self.key_space {
+            bind_to_join(&mut requested, profile, key_space);
+        }
         self.ca.sign_csr(request_pem, &requested).map_err(|error| match error {
             PkiError::Input { .. } | PkiError::Pem { .. } | PkiError::Subject | PkiError::WeakKey => {
                 SignError::BadRequest(error.to_string())
@@ -236,15 +255,47 @@ mod tests {
             };
             let profile = SignProfile {
                 signer_name: signer.to_owned(),
-                usages: Vec::new(),
-                lifetime: None,
                 origins: origins.into_iter().map(str::to_owned).collect(),
                 requester: "ci".to_owned(),
+                ..SignProfile::default()
             };
 
             let outcome = bind_to_origins(&mut requested, &profile, Timestamp::from_second(100).unwrap());
             let actual = outcome.is_ok().then_some((requested.organizations, requested.lifetime.as_secs()));
             assert_eq!(actual, expected, "{profile:?} {client} {server}");
+        }
+    }
+
+    #[tokio::test]
+    async fn only_a_new_join_outlives_a_revocation() {
+        const NODE: &str = "system:node:n1";
+        const EARLIER: &str = "roadstead:rejoined:1";
+        let group = store_raft::RaftGroup::in_memory(Default::default());
+        let ops = vec![revoked_nodes::revoke_op("n1", Timestamp::now())];
+        group.write(store_mvcc::WriteCommand { ops, ..Default::default() }).await.unwrap();
+        let current = revoked_nodes::required_group(group.space(), NODE).unwrap();
+        let current = Some(current.as_str());
+
+        for (case, name, requester, requester_group, expected) in [
+            ("a join", NODE, "system:bootstrap:abcdef", None, current),
+            ("a renewal after that join", NODE, NODE, current, current),
+            ("a renewal that was pending", NODE, NODE, None, None),
+            ("the same, after an earlier revocation", NODE, NODE, Some(EARLIER), Some(EARLIER)),
+            ("another node's join", "system:node:n2", "system:bootstrap:abcdef", current, None),
+        ] {
+            let mut requested = CertificateProfile {
+                common_name: name.to_owned(),
+                // A request cannot choose the group.
+                organizations: current.map(str::to_owned).into_iter().collect(),
+                ..CertificateProfile::default()
+            };
+            let profile = SignProfile {
+                requester: requester.to_owned(),
+                requester_groups: requester_group.map(str::to_owned).into_iter().collect(),
+                ..SignProfile::default()
+            };
+            bind_to_join(&mut requested, &profile, group.space());
+            assert_eq!(requested.organizations, expected.as_slice(), "{case}");
         }
     }
 
@@ -254,7 +305,8 @@ mod tests {
         const EMAIL: &str = "ann@example.com";
 
         let ca = Arc::new(Ca::generate("test").unwrap());
-        let signer = ClusterSigner { ca, serving_names: Box::new(|| Some(ServingNames::default())) };
+        let signer =
+            ClusterSigner { ca, serving_names: Box::new(|| Some(ServingNames::default())), key_space: None };
         let with_uri = CertificateProfile { uris: vec![URI.to_owned()], ..CertificateProfile::default() };
         let with_email = CertificateProfile {
             common_name: "ann".to_owned(),
@@ -270,9 +322,7 @@ mod tests {
                 let profile = SignProfile {
                     signer_name: format!("kubernetes.io/{signer_name}"),
                     usages: vec!["client auth".to_owned()],
-                    lifetime: None,
-                    origins: Vec::new(),
-                    requester: String::new(),
+                    ..SignProfile::default()
                 };
                 signer.sign(&request, &profile)
             };
@@ -293,6 +343,7 @@ mod tests {
         let signer = ClusterSigner {
             ca,
             serving_names: Box::new(move || Some((server_names.clone(), gateways.clone()))),
+            key_space: None,
         };
 
         for (dns, ip, expected) in [
@@ -325,9 +376,7 @@ mod tests {
             let profile = SignProfile {
                 signer_name: "kubernetes.io/kubelet-serving".to_owned(),
                 usages: vec!["server auth".to_owned()],
-                lifetime: None,
-                origins: Vec::new(),
-                requester: String::new(),
+                ..SignProfile::default()
             };
             let signed = signer.sign(&request, &profile);
             assert_eq!(signed.is_ok(), expected, "{dns:?} {ip} {signed:?}");

@@ -170,6 +170,10 @@ impl CloudLedger for RaftLedger {
         self.write(vec![put_op(entry_key(&entry.token), &encode(entry)?)]).await
     }
 
+    async fn revoke_node(&self, name: &str) -> Result<(), LedgerError> {
+        self.write(vec![tenant_auth::revoked_nodes::revoke_op(name, self.clock.now())]).await
+    }
+
     async fn load_scale_ups(&self) -> Result<Vec<u8>, LedgerError> {
         let stored = self.group.space().get(&StoreKey::new(COLLECTION, SCALE_UPS_KEY));
         Ok(stored.map(|stored| stored.value.body.to_vec()).unwrap_or_default())

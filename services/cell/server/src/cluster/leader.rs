@@ -169,6 +169,7 @@ fn start_loops(
         signer: Some(Arc::new(ClusterSigner {
             ca: hosted.plane.pki().ca().clone(),
             serving_names: Box::new(move || Some(weak_cluster.upgrade()?.serving_names())),
+            key_space: Some(hosted.group.space().clone()),
         })),
         token_signer: Some(Arc::new(move |account, secret| pki.issuer().sign_legacy(account, secret).ok())),
         ..tenant_controllers::ControllerManagerConfig::new(holder, hosted.plane.pki().ca_pem())

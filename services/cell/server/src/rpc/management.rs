@@ -1,10 +1,12 @@
-//! Translates the manager's requests for join tokens, add-ons and agent updates into calls of `tenant-management`.
+//! Translates the manager's requests for join tokens, revocations of nodes, add-ons and agent updates into calls of
+//! `tenant-management`.
 
 use std::time::Duration;
 
 use base_clock::Timestamp;
 use fleet_model::addon::{AddonHealth, AddonHealthQuery, ClusterAddon};
 use fleet_model::agent_release::{AgentUpdateQuery, AgentUpdateState, NodeAgentStatus};
+use fleet_model::node_revocation::RevokeNodeQuery;
 use fleet_rpc::{CreateJoinTokenRequest, CreateJoinTokenResponse, JoinTokenInfo};
 use tenant_management::join_tokens::{self, CreatedToken, JoinTokenError, TokenInfo, TokenRequest};
 use tenant_management::{addons, agent_updates, truncate_message};
@@ -56,6 +58,18 @@ pub(crate) async fn list_join_tokens(hosted: &HostedCluster) -> Result<Vec<JoinT
 
 pub(crate) async fn delete_join_token(hosted: &HostedCluster, id: &str) -> Result<bool, Status> {
     join_tokens::delete(hosted.plane(), id).await.map_err(unavailable)
+}
+
+/// Handles a [`RevokeNodeQuery`].
+pub(crate) async fn revoke_node(
+    service: &CellService,
+    id: &str,
+    query: RevokeNodeQuery,
+) -> Result<bool, Status> {
+    let hosted = service.served(id).await?;
+    let now = service.0.clock.now();
+    let revoke = tenant_management::revoke_node(hosted.plane(), &query.node, query.allow_missing, now);
+    hosted.frontend.run("revoking a node", revoke).await.map_err(unavailable)
 }
 
 /// Handles an [`AddonHealthQuery`].

@@ -13,6 +13,7 @@ use fleet_model::audit::{ControlPlaneLogEntry, ControlPlaneLogFilter};
 use fleet_model::backup::{
     PreviewAction, RestorePreview, RestorePreviewQuery, RestoreProgress, RestoreProgressQuery,
 };
+use fleet_model::node_revocation::{NodeRevocationSupportQuery, RevokeNodeQuery};
 use fleet_rpc::QueryClusterRequest;
 use tonic::Status;
 
@@ -89,6 +90,10 @@ pub(crate) async fn handle(service: &CellService, request: &QueryClusterRequest)
         fleet_model::MachineRequestsQuery::NAME => {
             respond(json, |_: fleet_model::MachineRequestsQuery| std::future::ready(Ok(()))).await
         }
+        NodeRevocationSupportQuery::NAME => {
+            respond(json, |_: NodeRevocationSupportQuery| std::future::ready(Ok(()))).await
+        }
+        RevokeNodeQuery::NAME => respond(json, |query| management::revoke_node(service, id, query)).await,
         fleet_model::boot_log::BootLogQuery::NAME => {
             respond(json, |query| boot_logs::read(service, id, query)).await
         }

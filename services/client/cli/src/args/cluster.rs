@@ -185,6 +185,22 @@ pub enum ClusterCommand {
     /// List and delete the tokens of join commands
     #[command(subcommand)]
     JoinToken(JoinTokenCommand),
+    /// Revoke the certificates of a node that is lost, retired or no longer trusted
+    ///
+    /// The machines of node pools are revoked when they are deleted.
+    #[command(after_help = examples(&["roadstead cluster revoke-node prod --node build-3"]))]
+    RevokeNode {
+        #[command(flatten)]
+        target: ClusterOperand<Destroys>,
+        /// Name of the node
+        #[arg(long, value_name = "NAME")]
+        node: String,
+        /// Revoke the name even if the cluster has no such Node
+        #[arg(long)]
+        allow_missing: bool,
+        #[command(flatten)]
+        confirm_args: ConfirmArgs,
+    },
     /// List the available Kubernetes versions
     #[command(after_help = examples(&["roadstead cluster versions"]))]
     Versions(OutputArgs),

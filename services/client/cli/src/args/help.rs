@@ -44,7 +44,10 @@ const SECTIONS: &[(&str, &[Section])] = &[
                 &["restore-points", "restore", "fork", "recover", "import", "export", "receipt"],
             ),
             ("Credentials", &["kubeconfig", "token", "rotation"]),
-            ("Nodes (see also `roadstead nodepool`)", &["join-command", "join-token", "agents"]),
+            (
+                "Nodes (see also `roadstead nodepool`)",
+                &["join-command", "join-token", "revoke-node", "agents"],
+            ),
         ],
     ),
     (

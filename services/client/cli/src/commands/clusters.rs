@@ -6,13 +6,14 @@ use anyhow::Result;
 use client_rest::ManagerClient;
 use fleet_model::dry_run::{ChangeImpact, DryRun};
 use fleet_model::labels::LabelsPatch;
+use fleet_model::node_revocation::RevokeNode;
 use fleet_model::{Cluster, CreateJoinToken, Hibernation, UpdateCluster};
 
-use super::confirm::{PlannedChange, counted, print_impact};
-use super::{FleetSession, connect, deletion, wait, whole_seconds};
+use super::confirm::{PlannedChange, confirm, counted, print_impact};
+use super::{FleetSession, TargetCluster, connect, deletion, wait, whole_seconds};
 use crate::args::{
-    ClusterCommand, ConnectionArgs, JoinTokenCommand, LabelChange, OperationCommand, ReceiptCommand,
-    UpdateClusterArgs, WaitArgs,
+    ClusterCommand, ConfirmArgs, ConnectionArgs, JoinTokenCommand, LabelChange, OperationCommand,
+    ReceiptCommand, UpdateClusterArgs, WaitArgs,
 };
 use crate::exit::CliError;
 use crate::output::{
@@ -196,6 +197,10 @@ pub async fn cluster(connection: &ConnectionArgs, command: ClusterCommand) -> Re
             client.delete_join_token(&target.org, &target.cluster, &id).await?;
             print_text(&format!("Deleted join token {id}."))
         }
+        ClusterCommand::RevokeNode { target, node, allow_missing, confirm_args } => {
+            let target = fleet.cluster(&target).await?;
+            revoke_node(client, &target, &node, RevokeNode { allow_missing }, &confirm_args).await
+        }
         ClusterCommand::Storage(command) => super::store::run(&fleet, command).await,
         ClusterCommand::Agents { target, output_args } => {
             super::cloud::agents(client, &fleet.cluster(&target).await?, output_args.output).await
@@ -275,6 +280,34 @@ async fn change_replicas(
     }
     wait::with_progress(client, org, operation.id, wait.timeout).await?;
     Ok(format!("Its control plane has {replicas}."))
+}
+
+async fn revoke_node(
+    client: &ManagerClient,
+    target: &TargetCluster,
+    node: &str,
+    request: RevokeNode,
+    confirm_args: &ConfirmArgs,
+) -> Result<()> {
+    let name = sanitize(node);
+    print_stderr(&format!(
+        "Node {name} loses its access to the cluster at once, and becomes NotReady. Only a new join brings it back."
+    ));
+    if !confirm(confirm_args, &format!("revoke this node of cluster {target}"))? {
+        return Ok(());
+    }
+
+    match client.revoke_node(&target.org, &target.cluster, node, &request).await {
+        Err(error) if error.is_not_found() && !request.allow_missing => {
+            let message = format!("{error}; if the Node {name} has been deleted, pass --allow-missing");
+            Err(CliError::NotFound(message).into())
+        }
+        Err(error) => Err(error.into()),
+        Ok(()) => print_text(&format!(
+            "Revoked node {name}. Once its machine is off, run `kubectl delete node {name}`. Delete the join tokens that \
+             it may know, and replace the Secrets of its pods."
+        )),
+    }
 }
 
 /// Returns the commands for joining with kubeadm. It has no `tls-server-name`, so the cluster's server name

@@ -165,6 +165,11 @@ async fn close(context: &CloudContext, entry: &LedgerEntry) -> JobOutcome {
     if let Err(reason) = context.join_tokens.revoke(entry.name()).await {
         return JobOutcome::failed(reason);
     }
+    if entry.id().is_some()
+        && let Err(error) = context.ledger.revoke_node(entry.name()).await
+    {
+        return error.into();
+    }
     if let Err(error) = context.close(entry).await {
         return error.into();
     }
@@ -207,6 +212,12 @@ async fn mark_node(context: &CloudContext, entry: &LedgerEntry) -> Result<(), St
 /// Deletes the pods and the Node of a machine that is off. While the whole cluster is being deleted, a failure is
 /// ignored, so that a webhook cannot delay that.
 async fn delete_machine_node(context: &CloudContext, name: &str) -> Result<(), Status> {
+    // Otherwise a copy of the machine's key could register the Node again. `close` repeats this, and insists on it: in
+    // a full store, the deletion must make room first.
+    if let Err(error) = context.ledger.revoke_node(name).await {
+        tracing::info!(tenant = %context.cluster, node = name, error = %base_error::chain(&error), "failed to revoke a node");
+    }
+
     let is_draining = context.state.lock().draining;
     if is_draining {
         let deletion = tokio::time::timeout(NODE_DELETION_TIMEOUT, delete_node(&context.api, name));

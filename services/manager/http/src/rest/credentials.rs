@@ -1,4 +1,5 @@
-//! Handlers for cluster credentials: kubeconfigs and tokens for users, and join tokens for machines.
+//! Handlers for cluster credentials: kubeconfigs and tokens for users, and join tokens and revocations for
+//! machines.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -10,6 +11,7 @@ use axum::http::header::AUTHORIZATION;
 use axum::http::{Request, StatusCode};
 use base_clock::Timestamp;
 use fleet_model::access::ClusterAccessToken;
+use fleet_model::node_revocation::{NodeRevocationSupportQuery, RevokeNode, RevokeNodeQuery};
 use fleet_model::{
     AccessRepair, Cluster, ClusterState, CreateJoinToken, CreateKubeconfig, JoinToken, JoinTokenInfo,
     Kubeconfig, Page,
@@ -369,6 +371,33 @@ async fn revoke(state: &LifecycleState, cluster: &Cluster, id: String) -> ApiRes
     })
     .await?;
     if response.found { Ok(()) } else { Err(ApiError::NotFound("join token")) }
+}
+
+/// Revoke the client certificates of a node.
+///
+/// Its requests get 401 from now on, also after a restore, and its open connections end. The Node stays until you delete
+/// it. A machine can join under this name again with a join token.
+#[utoipa::path(post, path = "/api/v1/organizations/{organization}/clusters/{cluster}/nodes/{node}/revoke", operation_id = "revoke_node",
+    request_body = Option<RevokeNode>,
+    params(("organization" = String, Path), ("cluster" = String, Path), ("node" = String, Path, description = "Name of the node")),
+    responses((status = 204),
+        (status = 404, description = "The cluster has no such Node, and `allow_missing` is not set."),
+        (status = 409, description = "A cell is not upgraded yet.")))]
+pub(super) async fn revoke_node(
+    state: State<Arc<LifecycleState>>,
+    ctx: ClusterContext,
+    Path((_organization, _cluster, node)): Path<(String, String, String)>,
+    JsonBodyOrDefault(request): JsonBodyOrDefault<RevokeNode>,
+) -> ApiResult<StatusCode> {
+    require_ready(&ctx.cluster)?;
+    if cell_calls::has_older_cell(&state, &ctx.cluster, &NodeRevocationSupportQuery {}).await? {
+        let reason = "the cluster's cells cannot revoke a node until the fleet is upgraded";
+        return Err(ApiError::Conflict(reason.to_owned()));
+    }
+
+    let query = RevokeNodeQuery { node, allow_missing: request.allow_missing };
+    let is_revoked = cell_calls::query(&state, &ctx.cluster, &query).await?;
+    if is_revoked { Ok(StatusCode::NO_CONTENT) } else { Err(ApiError::NotFound("node")) }
 }
 
 /// Fails unless the cluster is ready.

@@ -195,6 +195,7 @@ pub(super) fn operations() -> Vec<OperationSpec> {
         operation!(ClusterAdmin, credentials::list),
         operation!(ClusterData, credentials::create),
         operation!(ClusterAdmin, credentials::delete),
+        operation!(ClusterAdmin, credentials::revoke_node),
         operation!(ClusterApi(Viewer), super::credentials::token),
         operation!(Cluster(Viewer), usage::get),
         operation!(Cluster(Viewer), store::get),

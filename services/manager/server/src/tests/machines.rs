@@ -4,6 +4,7 @@ use base_ids::ClusterId;
 use cloud_interface::CloudError;
 use cloud_interface::fake::ProviderCall;
 use fleet_model::boot_log::{BootLog, BootLogQuery, BootLogResponse};
+use fleet_model::node_revocation::{NodeRevocationSupportQuery, RevokeNodeQuery};
 use fleet_model::{ClusterQuery, MachineRequest, MachineRequestsQuery, Role};
 use fleet_rpc::{CloudReport, MachineReport, NodePoolReport};
 use manager_lifecycle::driver::drive;
@@ -13,7 +14,8 @@ use super::cloud::{CloudFleet, WAIT};
 use super::recovery::Site;
 use super::{Harness, TestCredentials, TestResponse};
 
-scenarios!(with_site: an_action_is_requested_until_its_result_is_reported, only_those_who_may_edit_a_pool_read_its_boot_logs);
+scenarios!(with_site: an_action_is_requested_until_its_result_is_reported, only_those_who_may_edit_a_pool_read_its_boot_logs,
+    a_node_is_revoked_only_if_all_cells_enforce_it);
 
 const RED: &str = "/api/v1/organizations/red";
 const POOLS: &str = "/api/v1/organizations/red/clusters/demo/nodepools";
@@ -112,6 +114,22 @@ async fn only_those_who_may_edit_a_pool_read_its_boot_logs(site: &mut Site) {
     assert!(fixture.send("GET", &path, None).await.expect_status(429).header("retry-after").is_some());
     respond(BootLogResponse::NotFound);
     fixture.send("GET", &path, None).await.expect_status(404);
+    fixture.fleet.harness.stop().await;
+}
+
+async fn a_node_is_revoked_only_if_all_cells_enforce_it(site: &mut Site) {
+    let fixture = PoolFixture::start(site).await;
+    let cell = &fixture.fleet.cell;
+    let revoke =
+        async |node| fixture.send("POST", &format!("{RED}/clusters/demo/nodes/{node}/revoke"), None).await;
+
+    // The fake cell does not know the first query yet, like one of an older release.
+    cell.set_query_response(RevokeNodeQuery::NAME, "true".to_owned());
+    revoke("a").await.expect_status(409);
+    cell.set_query_response(NodeRevocationSupportQuery::NAME, "null".to_owned());
+    revoke("a").await.expect_status(204);
+    cell.set_query_response(RevokeNodeQuery::NAME, "false".to_owned());
+    revoke("a").await.expect_status(404);
     fixture.fleet.harness.stop().await;
 }
 

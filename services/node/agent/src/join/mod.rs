@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use base_backoff::ExponentialBackoff;
@@ -19,7 +20,7 @@ use k8s_openapi::api::certificates::v1::{CertificateSigningRequest, CertificateS
 use k8s_openapi::api::core::v1::{ConfigMap, Node};
 use kube::api::{Api, ObjectMeta, PostParams};
 use kube::client::Body;
-use node_client::{ApiConnector, HttpProxy, ServerTarget};
+use node_client::{ApiConnector, HttpProxy, RotatingIdentity, ServerTarget};
 use serde::Deserialize;
 use sha2::{Digest, Sha256};
 use tracing::{info, warn};
@@ -40,6 +41,9 @@ const APPROVAL_HINT_DELAY: Duration = Duration::from_secs(10);
 /// Maximum time for the cluster to sign `cluster-info` with a newly created token.
 const SIGNING_TIMEOUT: Duration = Duration::from_secs(4);
 const SIGNING_POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Time after which a repeated join keeps the node's identity unchecked. It must also work while the cluster is down.
+const IDENTITY_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The CA bundles that rotations have replaced. The hashes in the node's configuration may name any of them.
 const JOINED_CA_FILE: &str = "joined-ca.crt";
@@ -67,8 +71,8 @@ pub struct JoinOptions {
 /// Obtains an identity for this machine, writes `node.yaml` in the data directory, and returns the
 /// configuration for [`crate::run()`].
 ///
-/// A machine that has already joined keeps its identity and the other settings in that file. The token is not
-/// stored.
+/// A machine that has already joined keeps the other settings in that file, and its identity unless the cluster refuses
+/// that. The token is not stored.
 ///
 /// # Errors
 /// Fails if the name is invalid or taken, the machine does not meet the requirements or has another kubelet, the
@@ -93,6 +97,7 @@ pub fn join(options: JoinOptions) -> BoxFuture<'static, Result<NodeConfig, Agent
         };
 
         config.proxy = options.proxy;
+        config.pull_proxy.extend(crate::registries::proxy_from_env());
         config.tls_server_name = options.tls_server_name;
         config.bootstrap = Some(BootstrapConfig {
             token: options.token,
@@ -104,7 +109,10 @@ pub fn join(options: JoinOptions) -> BoxFuture<'static, Result<NodeConfig, Agent
         node_network::cni::check_plugins(&config.cni_bin_dir)?;
         node_network::cni::check_conf_dir(&crate::network::conf_dir(&config))?;
         crate::kubelet_dirs::check(&config)?;
-        load_or_bootstrap(&config, &target).await?;
+        match NodeCredentials::load(&config)? {
+            Some(stored) if !is_refused(&stored, &target).await? => {}
+            stored => drop(bootstrap(&config, &target, stored.is_some()).await?),
+        }
 
         // Do not store the token, because it could be used to join more nodes.
         config.bootstrap = None;
@@ -268,10 +276,28 @@ pub async fn load_or_bootstrap(
     config: &NodeConfig,
     target: &ServerTarget,
 ) -> Result<NodeCredentials, AgentError> {
-    if let Some(credentials) = NodeCredentials::load(config)? {
-        return Ok(credentials);
+    match NodeCredentials::load(config)? {
+        Some(credentials) => Ok(credentials),
+        None => bootstrap(config, target, false).await,
     }
+}
 
+/// Returns true if the cluster responds to `credentials` with 401, because the node was revoked.
+async fn is_refused(credentials: &NodeCredentials, target: &ServerTarget) -> Result<bool, AgentError> {
+    let identity = Arc::new(RotatingIdentity::default());
+    identity.set(&credentials.client)?;
+    let client = ApiConnector::with_ca(target.clone(), &credentials.ca_pem, Some(identity))?.client(None)?;
+    let response = tokio::time::timeout(IDENTITY_CHECK_TIMEOUT, client.list_api_groups()).await;
+    Ok(matches!(response, Ok(Err(error)) if status_code(&error) == Some(401)))
+}
+
+/// Obtains and stores new credentials with the configured token. `owns_name` says that a Node with this name is this
+/// machine's own.
+async fn bootstrap(
+    config: &NodeConfig,
+    target: &ServerTarget,
+    owns_name: bool,
+) -> Result<NodeCredentials, AgentError> {
     let bootstrap = config
         .bootstrap
         .as_ref()
@@ -295,7 +321,9 @@ pub async fn load_or_bootstrap(
         return Err(error);
     }
 
-    refuse_taken_name(&client, &token, &config.name).await?;
+    if !owns_name {
+        refuse_taken_name(&client, &token, &config.name).await?;
+    }
     let profile = CertificateProfile { client: true, ..node_cert_profile(&config.name) };
     let issued =
         request_certificate(&client, &profile, CLIENT_SIGNER, "client auth").await.map_err(|error| {

@@ -6,7 +6,8 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tenant_auth::CredentialChain;
+use store_mvcc::ReadError;
+use tenant_auth::{CredentialChain, revoked_nodes};
 
 use crate::control_plane::ControlPlane;
 
@@ -19,12 +20,37 @@ impl ControlPlane {
         self.authenticator.is_valid(chain)
     }
 
+    /// Makes long-running requests check their credentials whenever a node is revoked.
+    fn follow_revoked_nodes(&self) {
+        let space = self.registry.group().space().clone();
+        let changed = self.revocations_changed.clone();
+        self.spawn(async move {
+            loop {
+                match space.watch(revoked_nodes::COLLECTION, space.revision()) {
+                    Err(ReadError::Closed) => return,
+                    // A snapshot from a peer has replaced the state between the two calls.
+                    Err(_) => {}
+                    // The first notice covers the time before the watch began.
+                    Ok(mut watch) => loop {
+                        changed.send_replace(());
+                        if watch.next().await.is_err() {
+                            break;
+                        }
+                    },
+                }
+            }
+        });
+    }
+
     /// Resolves when `chain` becomes invalid, when its holder loses an access entry, or when the control plane is
     /// dropped and so learns of no more revocations. Never resolves for an empty chain.
     pub(crate) fn credential_ended(
         self: &Arc<ControlPlane>,
         chain: CredentialChain,
     ) -> impl Future<Output = ()> + Send + use<> {
+        if chain.is_of_node() {
+            self.follows_revoked_nodes.call_once(|| self.follow_revoked_nodes());
+        }
         let weak_plane = Arc::downgrade(self);
         let mut changes = self.revocations_changed.subscribe();
         let entries = self.authorizer.rbac().access_entries_of(&chain);

@@ -17,7 +17,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use rustls_pki_types::CertificateDer;
-use tenant_auth::CertificateCache;
+use tenant_auth::{CertificateCache, RequestCredentials};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
@@ -47,14 +47,16 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// which clients rely on: Spark polls every 30 s, and its client does not retry on a connection that just closed.
 /// [`ConnectionMonitor`] closes a connection sooner if it has never authenticated.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
-/// Maximum concurrent streams per HTTP/2 connection. Upstream allows 100, but a node's tunnel uses one stream
-/// per followed log and per pod connection to the API.
+/// Maximum concurrent streams per HTTP/2 connection. Upstream allows 100, and its clients then open more
+/// connections.
 pub const MAX_CONCURRENT_STREAMS: u32 = 576;
+/// The same for a node, whose tunnel uses one stream per followed log and per pod connection to the API.
+pub const MAX_CONCURRENT_NODE_STREAMS: u32 = 1344;
 /// Flow control window per stream. One stalled stream of a tunnel must not stall the others.
 pub const STREAM_WINDOW_BYTES: u32 = 128 * 1024;
-/// Flow control window per connection, enough for 64 stalled streams. It also limits the memory that a
-/// hostile client can hold per connection, so it is less than the sum over all streams.
-const CONNECTION_WINDOW_BYTES: u32 = 64 * STREAM_WINDOW_BYTES;
+/// Number of stalled streams that use up a connection's window. It limits the memory that a hostile client can hold
+/// per connection. A node's window covers all of its streams, or else unread logs would block its webhooks.
+const MAX_STALLED_STREAMS: u32 = 64;
 /// Time allowed for running requests to finish when the control plane stops.
 const SHUTDOWN_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
@@ -69,7 +71,10 @@ pub enum AcceptError {
 }
 
 /// Builds the HTTP settings, which are the same for every cluster. `streams` runs the HTTP/2 streams.
-fn http_builder(streams: TaskMultiplexer) -> Builder<StreamExecutor> {
+fn http_builder(streams: TaskMultiplexer, is_node: bool) -> Builder<StreamExecutor> {
+    let max_streams = if is_node { MAX_CONCURRENT_NODE_STREAMS } else { MAX_CONCURRENT_STREAMS };
+    let max_stalled = if is_node { max_streams } else { MAX_STALLED_STREAMS };
+
     let mut builder = Builder::new(StreamExecutor(streams));
     // Without this, hyper may copy a response, and `ConnectionMonitor` would consider it sent.
     builder.http1().writev(true);
@@ -77,9 +82,9 @@ fn http_builder(streams: TaskMultiplexer) -> Builder<StreamExecutor> {
     builder
         .http2()
         .timer(TokioTimer::new())
-        .max_concurrent_streams(MAX_CONCURRENT_STREAMS)
+        .max_concurrent_streams(max_streams)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
-        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        .initial_connection_window_size(max_stalled * STREAM_WINDOW_BYTES)
         .max_header_list_size(64 * 1024)
         // A client that disappears without closing the connection must not keep its watches forever.
         .keep_alive_interval(Duration::from_secs(30))
@@ -126,8 +131,9 @@ impl ControlPlane {
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
         let plane = self.clone();
-        let handler = move |request| plane.handle_request(peer.clone(), request);
-        serve_connection(self.tenant, stream, &self.cpu_share, self.tasks.stopping(), handler).await;
+        let certificates = peer.clone();
+        let handler = move |request| plane.handle_request(certificates.clone(), request);
+        serve_connection(self.tenant, stream, &peer, &self.cpu_share, self.tasks.stopping(), handler).await;
     }
 
     /// Handles one request, for callers that manage the connection themselves.
@@ -145,10 +151,11 @@ impl ControlPlane {
 
 /// Serves HTTP on an established TLS connection, within the tenant's CPU share, until the client disconnects
 /// or `stopping` is canceled. In that case the client gets a GOAWAY, its watches end, and its other requests get five
-/// seconds to finish.
+/// seconds to finish. `peer` holds the client's verified certificates.
 pub async fn serve_connection<S, F>(
     tenant: ClusterId,
     stream: S,
+    peer: &[CertificateDer<'_>],
     cpu_share: &TenantShare,
     stopping: CancellationToken,
     handler: impl Fn(Request) -> F + Send + 'static,
@@ -157,7 +164,8 @@ pub async fn serve_connection<S, F>(
     F: Future<Output = Response> + Send + 'static,
 {
     let handler = Box::new(move |request: Request| handler(request).boxed());
-    serve_boxed(tenant, Box::new(stream), cpu_share.clone(), stopping, handler).await;
+    let is_node = RequestCredentials { peer_certificates: peer, headers: &Default::default() }.are_of_node();
+    serve_boxed(tenant, Box::new(stream), is_node, cpu_share.clone(), stopping, handler).await;
 }
 
 trait ClientStream: AsyncRead + AsyncWrite + Unpin + Send {}
@@ -170,13 +178,16 @@ type RequestHandler = Box<dyn Fn(Request) -> BoxFuture<'static, Response> + Send
 fn serve_boxed(
     tenant: ClusterId,
     stream: Box<dyn ClientStream>,
+    is_node: bool,
     cpu_share: TenantShare,
     stopping: CancellationToken,
     handler: RequestHandler,
 ) -> BoxFuture<'static, ()> {
     // The callers wait for other rare events beside this future. In their task, each frame would poll those too.
     #[expect(clippy::disallowed_methods, reason = "`serve_http` enters the share")]
-    let task = AbortOnDropHandle::new(tokio::spawn(serve_http(tenant, stream, cpu_share, stopping, handler)));
+    let task = AbortOnDropHandle::new(tokio::spawn(serve_http(
+        tenant, stream, is_node, cpu_share, stopping, handler,
+    )));
     // The runtime has already logged a panic.
     task.map(drop).boxed()
 }
@@ -184,6 +195,7 @@ fn serve_boxed(
 async fn serve_http<S, F>(
     tenant: ClusterId,
     stream: S,
+    is_node: bool,
     cpu_share: TenantShare,
     stopping: CancellationToken,
     handler: impl Fn(Request) -> F + Send + 'static,
@@ -210,7 +222,7 @@ async fn serve_http<S, F>(
     });
 
     let streams = TaskMultiplexer::new(cpu_share.clone());
-    let http = http_builder(streams.clone());
+    let http = http_builder(streams.clone(), is_node);
     let mut connection = pin!(http.serve_connection_with_upgrades(TokioIo::new(stream.clone()), service));
 
     let serving = pin!(async {

@@ -151,6 +151,8 @@ export const kubeconfig = (o: string, c: string) =>
   request<Kubeconfig>(`${cluster(o, c)}/kubeconfig`, { method: "POST", body: {} });
 export const repairAccess = (o: string, c: string) =>
   request<{ restored: string[] }>(`${cluster(o, c)}/repair-access`, { method: "POST" });
+export const revokeNode = (o: string, c: string, node: string) =>
+  request<void>(`${cluster(o, c)}/nodes/${seg(node)}/revoke`, { method: "POST", body: {} });
 export const createJoinToken = (o: string, c: string) =>
   request<JoinToken>(`${cluster(o, c)}/join-tokens`, { method: "POST", body: {} });
 export const receipts = (o: string) => all<Receipt>(`${org(o)}/receipts`);

@@ -2,6 +2,7 @@
 
 import { useNavigate } from "@tanstack/react-router";
 import { useState } from "react";
+import { revokeNode } from "../../api/calls";
 import { ApiError } from "../../api/http";
 import { jobFromCronJob, newService, revisionsOf, setCordoned } from "../../kube/actions";
 import { age, recordsOf, textOf } from "../../kube/format";
@@ -9,11 +10,13 @@ import { useCan, useCollection, useKube } from "../../kube/hooks";
 import { podTemplate } from "../../kube/related";
 import { type ApiResource, pluralTitle, resourcePath } from "../../kube/resources";
 import type { AnyObject } from "../../kube/types";
+import { useRights } from "../../rights";
 import { Button, Note, TextField } from "../../ui/basics";
 import { SelectField } from "../../ui/controls";
 import { ObjectDiff } from "../../ui/lazy";
 import { ConfirmDialog, FormDialog, showErrorToast, showToast } from "../../ui/overlays";
 import { Collection } from "../cluster/Collection";
+import { useCluster } from "../cluster/context";
 import { useLinks } from "../cluster/links";
 import { DrainEffects } from "./Drain";
 import { shorten } from "./facts";
@@ -72,8 +75,32 @@ export function Actions({ onDrain, ...props }: ObjectProps & { onDrain: (() => v
           <DrainEffects node={name} />
         </ConfirmDialog>
       )}
+      {resource.id === "nodes" && <Revoke node={name} />}
       {resource.verbs.includes("delete") && can("delete", resource.group, resource.plural) && <Delete {...props} />}
     </>
+  );
+}
+
+function Revoke({ node }: { node: string }) {
+  const { org, cluster } = useCluster();
+  if (!useRights().can("revoke_node")) return null;
+  const revoke = async () => {
+    await revokeNode(org, cluster.id, node);
+    showToast(`Revoked ${node}`, "Delete the node once its machine is off.");
+  };
+  return (
+    <ConfirmDialog
+      title={`Revoke ${node}?`}
+      trigger={<Button>Revoke</Button>}
+      confirm="Revoke"
+      typed={node}
+      onConfirm={revoke}
+    >
+      <p>
+        Use this for a machine that is lost, retired or no longer trusted. It loses its access to the cluster at once,
+        and becomes NotReady. Only a new join brings it back.
+      </p>
+    </ConfirmDialog>
   );
 }
 
