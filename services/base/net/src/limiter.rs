@@ -25,6 +25,7 @@ pub struct KeyedLimiter<K: Eq + Hash + Clone> {
     max_per_key: usize,
     reserve: usize,
     max_per_key_in_reserve: usize,
+    is_fair: bool,
     total: Arc<Semaphore>,
     keys: Arc<Mutex<HashMap<K, KeyState>>>,
 }
@@ -57,9 +58,17 @@ impl<K: Eq + Hash + Clone> KeyedLimiter<K> {
             max_per_key,
             reserve: 0,
             max_per_key_in_reserve: 0,
+            is_fair: false,
             total: Arc::new(Semaphore::new(Semaphore::MAX_PERMITS)),
             keys: Arc::default(),
         }
+    }
+
+    /// Creates a pool of `total` permits, in which a key gets one while it holds fewer than are free. The first key can
+    /// take half of the pool, and the next one half of the rest. A fixed share would either throttle one busy key, or
+    /// let a few keys lock out all others. The rule does not apply to [`KeyedLimiter::acquire`].
+    pub fn fair(total: usize) -> KeyedLimiter<K> {
+        KeyedLimiter { is_fair: true, ..KeyedLimiter::new(total).with_total(total) }
     }
 
     /// Limits the permits of all keys together.
@@ -81,8 +90,9 @@ impl<K: Eq + Hash + Clone> KeyedLimiter<K> {
     /// Like `try_acquire`, with a lower limit `max` for this call. Permits already held above `max` stay
     /// valid.
     pub fn try_acquire_up_to(&self, key: K, max: usize) -> Option<KeyedPermit<K>> {
-        let is_scarce = self.total.available_permits() <= self.reserve;
-        let max = if is_scarce { max.min(self.max_per_key_in_reserve) } else { max };
+        let free = self.total.available_permits();
+        let max = if free <= self.reserve { max.min(self.max_per_key_in_reserve) } else { max };
+        let max = if self.is_fair { max.min(free) } else { max };
         let (mut permit, key_permits) = self.register(key);
         let own = key_permits.clone().try_acquire_owned().ok()?;
         if self.max_per_key - key_permits.available_permits() > max {
@@ -200,6 +210,15 @@ mod tests {
         assert_eq!(take_all("a").len(), 5);
         assert!(limiter.try_acquire_up_to("a", 0).is_none());
         assert!(lock(&limiter.keys).is_empty());
+    }
+
+    #[test]
+    fn each_greedy_key_gets_half_of_the_rest_of_a_fair_pool() {
+        let pool = KeyedLimiter::fair(16);
+        for _ in 0..2 {
+            let take_all = |key| Vec::from_iter(std::iter::from_fn(|| pool.try_acquire(key)));
+            assert_eq!([1, 2, 3, 4, 5, 6].map(take_all).map(|permits| permits.len()), [8, 4, 2, 1, 1, 0]);
+        }
     }
 
     #[test]

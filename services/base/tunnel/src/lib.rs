@@ -25,11 +25,18 @@ pub use stream::TunnelStream;
 /// The gRPC service name. A host mounts [`TunnelRegistry::service`] at `/{SERVICE_NAME}/{method}`.
 pub const SERVICE_NAME: &str = "roadstead.tunnel.v1.Tunnel";
 
-/// Maximum number of open streams per node, in both directions together.
+/// Maximum number of sessions per node: the streams that the server opens for a user. One owner can have half of
+/// them, which is enough to follow the logs of a full node whose pods have two containers.
+pub const MAX_SESSIONS_PER_NODE: usize = 512;
+
+/// Maximum number of streams that a node should open itself. Half of them are enough for a pod with 250 watches on
+/// separate connections, beside the other pods.
+pub const MAX_DIALS_PER_NODE: usize = 640;
+
+/// Maximum number of open streams per node, in both directions together. The server's own streams always find room.
 ///
-/// It is enough to run `kubectl logs -f` for every pod of a full node. A limit is needed because each stream
-/// with a slow reader can hold [`STREAM_WINDOW_BYTES`] of memory.
-pub const MAX_STREAMS_PER_NODE: usize = 512;
+/// A limit is needed because each stream with a slow reader can hold [`STREAM_WINDOW_BYTES`] of memory.
+pub const MAX_STREAMS_PER_NODE: usize = MAX_SESSIONS_PER_NODE + MAX_DIALS_PER_NODE + 128;
 
 /// HTTP/2 receive window of one stream. Small enough that a stalled stream costs little, large enough
 /// for about 10 Gbit/s at a millisecond of round trip.

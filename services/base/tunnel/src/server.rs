@@ -19,7 +19,7 @@ use tracing::{debug, info, warn};
 
 use crate::proto::{self, Chunk, FromNode, ToNode, from_node, refused::Reason, to_node, tunnel_server};
 use crate::stream::{CHUNKS_IN_FLIGHT, TunnelStream};
-use crate::{MAX_STREAMS_PER_NODE, STREAM_ID_HEADER, TARGET_HEADER};
+use crate::{MAX_SESSIONS_PER_NODE, MAX_STREAMS_PER_NODE, STREAM_ID_HEADER, TARGET_HEADER};
 
 /// Time that [`TunnelRegistry::open`] waits for the node to dial. It is longer than the node's
 /// `DIAL_TIMEOUT`, so that the node's more specific error arrives first.
@@ -95,12 +95,21 @@ struct NodeConnection {
     instance: String,
     control: mpsc::Sender<Result<ToNode, Status>>,
     superseded: CancellationToken,
+    /// The sessions of each owner.
+    sessions: KeyedLimiter<String>,
+}
+
+/// A stream's place among those of its node and, for a session, among those of its owner.
+#[derive(Debug)]
+struct StreamSlot {
+    _of_node: KeyedPermit<String>,
+    _of_owner: Option<KeyedPermit<String>>,
 }
 
 /// A stream that was requested from a node and is not yet open.
 struct PendingStream {
     node: String,
-    slot: KeyedPermit<String>,
+    slot: StreamSlot,
     reply: oneshot::Sender<io::Result<TunnelStream>>,
 }
 
@@ -135,14 +144,21 @@ impl TunnelRegistry {
 
     /// Opens a TCP connection to `address`, dialed from `node`.
     ///
+    /// A stream with an `owner` is a session. The owners share the node's [`MAX_SESSIONS_PER_NODE`] fairly.
+    ///
     /// # Errors
     /// - `NotConnected`: the node has no tunnel to this server.
     /// - `PermissionDenied`: the node does not allow the address.
     /// - `ConnectionRefused`, `HostUnreachable`, `TimedOut`: the node's dial failed.
-    /// - `ResourceBusy`: too many streams are open.
-    pub async fn open(&self, node: &str, address: SocketAddr) -> io::Result<TunnelStream> {
+    /// - `ResourceBusy`: too many streams are open, or `owner` has used up its share.
+    pub async fn open(
+        &self,
+        node: &str,
+        address: SocketAddr,
+        owner: Option<&str>,
+    ) -> io::Result<TunnelStream> {
         let id = self.shared.next_stream.fetch_add(1, Ordering::Relaxed);
-        let response = self.request_stream(node, address, id)?;
+        let response = self.request_stream(node, address, owner, id)?;
         // Remove the pending entry even if this future is canceled.
         let _pending_guard = PendingGuard { shared: &self.shared, id };
         match tokio::time::timeout(OPEN_TIMEOUT, response).await {
@@ -159,16 +175,28 @@ impl TunnelRegistry {
         &self,
         node: &str,
         address: SocketAddr,
+        owner: Option<&str>,
         id: u64,
     ) -> io::Result<oneshot::Receiver<io::Result<TunnelStream>>> {
         let busy =
             |problem: &str| io::Error::new(io::ErrorKind::ResourceBusy, format!("node {node} {problem}"));
-        let control = self.shared.nodes.lock().get(node).ok_or_else(|| not_connected(node))?.control.clone();
-        let slot = self
+        let (control, sessions) = match self.shared.nodes.lock().get(node) {
+            Some(connection) => (connection.control.clone(), connection.sessions.clone()),
+            None => return Err(not_connected(node)),
+        };
+
+        let session = owner.map(|owner| {
+            let session = sessions.try_acquire(owner.to_owned());
+            session.ok_or_else(|| busy(&format!("has too many logs and sessions open for {owner}")))
+        });
+        let _of_owner = session.transpose()?;
+        let _of_node = self
             .shared
             .slots
             .try_acquire(node.to_owned())
             .ok_or_else(|| busy("has too many streams open"))?;
+        let slot = StreamSlot { _of_node, _of_owner };
+
         let (reply, response) = oneshot::channel();
         self.shared.pending.lock().insert(id, PendingStream { node: node.to_owned(), slot, reply });
         let open = to_node::Message::Open(proto::Open { id, address: address.to_string() });
@@ -254,9 +282,16 @@ impl RegistryInner {
     }
 
     /// Registers a node's new connection and notifies the connection that it supersedes.
-    fn connect(&self, node: &str, connection: NodeConnection) {
+    fn connect(&self, node: &str, mut connection: NodeConnection) {
         let instance = connection.instance.clone();
-        if let Some(old) = self.nodes.lock().insert(node.to_owned(), connection) {
+        let old = {
+            let mut nodes = self.nodes.lock();
+            if let Some(old) = nodes.get(node) {
+                connection.sessions = old.sessions.clone();
+            }
+            nodes.insert(node.to_owned(), connection)
+        };
+        if let Some(old) = old {
             if old.instance != instance {
                 warn!(node, old = %old.instance, new = %instance, "another machine or run took over this node's tunnel");
             }
@@ -320,6 +355,7 @@ impl<H: DialHandler> tunnel_server::Tunnel for TunnelEndpoint<H> {
                 instance: instance.clone(),
                 control: control.clone(),
                 superseded: superseded.clone(),
+                sessions: KeyedLimiter::fair(MAX_SESSIONS_PER_NODE),
             },
         );
         info!(%node, %instance, version = %sanitize_text(&hello.version), "tunnel is up");
@@ -372,7 +408,8 @@ impl<H: DialHandler> tunnel_server::Tunnel for TunnelEndpoint<H> {
         }
         let slot = self.shared.slots.try_acquire(node.clone());
         let slot = slot.ok_or_else(|| Status::resource_exhausted("too many streams are open"))?;
-        let (stream, outbound) = accept_stream(request.into_inner(), slot);
+        let (stream, outbound) =
+            accept_stream(request.into_inner(), StreamSlot { _of_node: slot, _of_owner: None });
         self.dials.accept(&node, &target, stream);
         Ok(Response::new(outbound))
     }
@@ -420,10 +457,7 @@ async fn run_control_stream(
     }
 }
 
-fn accept_stream(
-    inbound: Streaming<Chunk>,
-    slot: KeyedPermit<String>,
-) -> (TunnelStream, ResponseStream<Chunk>) {
+fn accept_stream(inbound: Streaming<Chunk>, slot: StreamSlot) -> (TunnelStream, ResponseStream<Chunk>) {
     let (sender, receiver) = mpsc::channel(CHUNKS_IN_FLIGHT);
     let stream = TunnelStream::new(inbound, sender, slot);
     (stream, Box::pin(ReceiverStream::new(receiver).map(Ok)))

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use base_tunnel::{
     BoxedIo, CONNECTION_WINDOW_BYTES, ClientConfig, DialHandler, MAX_CONCURRENT_STREAMS,
-    MAX_STREAMS_PER_NODE, NoDials, NodeIdentity, STREAM_WINDOW_BYTES, TunnelClient, TunnelRegistry,
-    TunnelState, TunnelStream,
+    MAX_SESSIONS_PER_NODE, MAX_STREAMS_PER_NODE, NoDials, NodeIdentity, STREAM_WINDOW_BYTES, TunnelClient,
+    TunnelRegistry, TunnelState, TunnelStream,
 };
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::service::TowerToHyperService;
@@ -87,7 +87,7 @@ impl TunnelFixture {
     }
 
     async fn open(&self, address: SocketAddr) -> TunnelStream {
-        within("open", self.registry.open("n1", address)).await.unwrap()
+        within("open", self.registry.open("n1", address, None)).await.unwrap()
     }
 }
 
@@ -274,13 +274,13 @@ async fn open_errors_report_the_cause() {
         ("n1", "127.0.0.1:1".parse().unwrap(), io::ErrorKind::PermissionDenied),
         ("n2", closed, io::ErrorKind::NotConnected),
     ] {
-        let error = within("the response", fixture.registry.open(node, address)).await.unwrap_err();
+        let error = within("the response", fixture.registry.open(node, address, None)).await.unwrap_err();
         assert_eq!(error.kind(), kind, "{node} {address}: {error}");
     }
 
     // Failed opens must release their slots, even after more failures than there are slots.
     for _ in 0..MAX_STREAMS_PER_NODE * 2 {
-        fixture.registry.open("n1", closed).await.unwrap_err();
+        fixture.registry.open("n1", closed, None).await.unwrap_err();
     }
 
     let address = echo().await;
@@ -288,8 +288,29 @@ async fn open_errors_report_the_cause() {
     for _ in 0..MAX_STREAMS_PER_NODE {
         open.push(fixture.open(address).await);
     }
-    let error = fixture.registry.open("n1", address).await.unwrap_err();
+    let error = fixture.registry.open("n1", address, None).await.unwrap_err();
     assert_eq!(error.kind(), io::ErrorKind::ResourceBusy);
+}
+
+#[tokio::test]
+async fn sessions_of_one_owner_leave_room_for_all_others() {
+    let fixture = TunnelFixture::new();
+    let _first = fixture.node("n1", "first", NoDials).await;
+    let address = echo().await;
+    let open = async |owner| within("open", fixture.registry.open("n1", address, owner)).await;
+    let mut sessions = Vec::new();
+    while let Ok(session) = open(Some("greedy")).await {
+        sessions.push(session);
+    }
+    assert_eq!(sessions.len(), MAX_SESSIONS_PER_NODE / 2);
+
+    let _second = fixture.node("n1", "second", NoDials).await;
+    assert_eq!(open(Some("greedy")).await.unwrap_err().kind(), io::ErrorKind::ResourceBusy);
+    for owner in [None, Some("modest")] {
+        round_trip(open(owner).await.unwrap(), pattern(1, 1000)).await;
+    }
+    sessions.truncate(sessions.len() - 2);
+    open(Some("greedy")).await.unwrap();
 }
 
 #[tokio::test]
@@ -344,13 +365,13 @@ async fn stream_limit_applies_across_reconnects() {
         streams.push(fixture.open(address).await);
     }
     let _second = fixture.node("n1", "second", NoDials).await;
-    let refused = within("the refusal", fixture.registry.open("n1", address)).await.unwrap_err();
+    let refused = within("the refusal", fixture.registry.open("n1", address, None)).await.unwrap_err();
     assert_eq!(refused.kind(), io::ErrorKind::ResourceBusy);
     streams.pop();
     round_trip(fixture.open(address).await, pattern(1, 1000)).await;
     // Another node has its own limit.
     let _other = fixture.node("n2", "other", NoDials).await;
-    within("open", fixture.registry.open("n2", address)).await.unwrap();
+    within("open", fixture.registry.open("n2", address, None)).await.unwrap();
 }
 
 #[tokio::test]
@@ -495,8 +516,9 @@ async fn check_for_leaks(measured_rounds: usize) {
 
     let rounds = async |count| {
         for _ in 0..count {
-            let dials =
-                futures::future::join_all((0..100).map(|_| fixture.registry.open("n1", closed_address)));
+            let dials = futures::future::join_all(
+                (0..100).map(|_| fixture.registry.open("n1", closed_address, None)),
+            );
             for result in dials.await {
                 assert_eq!(result.unwrap_err().kind(), io::ErrorKind::ConnectionRefused);
             }

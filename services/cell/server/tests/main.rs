@@ -270,7 +270,12 @@ async fn cell_without_replica_cannot_access_cluster() {
     assert!(response_text(1).contains("format 255 is unknown, this build reads 4"), "{}", response_text(1));
     assert_eq!(response_text(2), "");
 
-    let open = RelayOpen { cluster_id, node: "n1".to_owned(), address: "127.0.0.1:10250".to_owned() };
+    let open = RelayOpen {
+        cluster_id,
+        node: "n1".to_owned(),
+        address: "127.0.0.1:10250".to_owned(),
+        owner: String::new(),
+    };
     let request = RelayChunk { message: Some(Message::Open(open)) };
     let relayed = client.relay(tokio_stream::iter([request])).await;
     assert_eq!(relayed.err().map(|status| status.code()), Some(Code::NotFound));

@@ -10,6 +10,7 @@
 mod channel;
 mod dns;
 mod listeners;
+mod pods;
 mod process;
 mod tunnel;
 

@@ -11,6 +11,7 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 use std::time::Duration;
 
+use base_clock::SystemClock;
 use base_net::tasks::TaskGroup;
 use base_tunnel::TunnelClient;
 use futures::StreamExt;
@@ -18,6 +19,7 @@ use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use node_client::{ApiConnector, ServerTarget};
 use node_dns::DnsServer;
+use node_kubelet::EventRecorder;
 use node_proxy::{HealthPorts, HealthServers};
 use node_underlay::RelayServer;
 use parking_lot::Mutex;
@@ -33,6 +35,7 @@ use tracing::{debug, info, warn};
 use crate::channel::{
     ControlChannel, DataplaneLaunch, DataplaneRequest, DataplaneStatus, DataplaneUpdate, ServiceSockets,
 };
+use crate::pods::NodePods;
 use crate::{LOCK_FILE, dns, tunnel};
 
 /// Time for a successor to read the cluster. It then exits, and the agent starts another one with fresh credentials.
@@ -85,8 +88,11 @@ async fn serve() -> io::Result<()> {
     let connector = ApiConnector::with_credentials(target, &update.credentials).map_err(io::Error::other)?;
     let custom_pod_network = watch::Sender::new(update.custom_pod_network);
     let dns_server = dns::start(&config, &connector, &first_lists, &dns_watches).map_err(io::Error::other)?;
-    let tunnel = tunnel::create(&config, &connector, custom_pod_network.subscribe(), &first_lists, &tasks)
-        .map_err(io::Error::other)?;
+    let client = connector.client(None).map_err(io::Error::other)?;
+    let pods =
+        NodePods::watch(client.clone(), &config.node_name, dns_server.pods().clone(), &first_lists, &tasks);
+    let events = EventRecorder::start(client, config.node_name.clone(), SystemClock::shared(), &tasks);
+    let tunnel = tunnel::create(&config, &connector, custom_pod_network.subscribe(), pods.clone(), &tasks);
     first_lists.close();
 
     dns::set_resolvers(&dns_server, &update.resolvers);
@@ -122,7 +128,7 @@ async fn serve() -> io::Result<()> {
     // Separate tasks, so that a flood of one kind does not delay the others.
     let serving = TaskTracker::new();
     serving.spawn(control.run(listener));
-    serving.spawn(tunnel::serve_api(api, tunnel.clone(), retired.clone()));
+    serving.spawn(tunnel::serve_api(api, tunnel.clone(), pods, events, retired.clone()));
     serving.spawn(async move { tunnel.run(CancellationToken::new()).await });
     let stop_dns = retired.clone();
     serving.spawn(async move {

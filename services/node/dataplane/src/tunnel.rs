@@ -1,63 +1,43 @@
 //! The node's end of the tunnel. It limits the destinations that the API server may reach, and carries pods'
 //! connections to the `kubernetes` Service. The streams are implemented in `base-tunnel`.
 
-use std::collections::{HashMap, HashSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
-use std::sync::Arc;
 use std::time::Duration;
 
+use base_net::limiter::KeyedLimiter;
 use base_net::tasks::TaskGroup;
-use base_tunnel::{ClientConfig, TunnelClient};
-use k8s_openapi::api::core::v1::Pod;
-use kube::Api;
-use node_client::watch::{EventHandler, ObjectEvent, ObjectKey, run_watch, track_first_list};
-use node_client::{ApiConnector, ClientError};
+use base_tunnel::{ClientConfig, MAX_DIALS_PER_NODE, TunnelClient};
+use node_client::ApiConnector;
+use node_kubelet::{EventRecorder, EventType};
 use node_network::shares::FairSlotPool;
-use parking_lot::Mutex;
 use rustix::net::sockopt;
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
-use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tracing::{debug, warn};
 
 use crate::DataplaneConfig;
 use crate::listeners::is_pod_port;
+use crate::pods::{NodePod, NodePods};
 
 /// The tunnel destination name of the API server's own port.
 const APISERVER: &str = "apiserver";
 
-/// Maximum number of concurrent pod connections to the `kubernetes` Service. Each uses one tunnel stream.
-const MAX_API_CONNECTIONS: usize = 400;
 /// Idle time before TCP keepalive probes, so that connections of vanished pods do not hold slots.
 const KEEPALIVE: Duration = Duration::from_secs(30);
-/// Minimum interval between warnings, so that a rejected pod cannot flood the log.
+/// Minimum interval between the warnings about one namespace, so that its pods cannot cause a flood.
 const WARN_INTERVAL: Duration = Duration::from_secs(60);
 
-/// A value for each of some pods.
-type PodTable<T> = Arc<Mutex<HashMap<ObjectKey, T>>>;
-
-/// Creates the tunnel without connecting it, and starts the watches that tell its destinations. `first_lists` counts
-/// those that have not listed their pods yet.
+/// Creates the tunnel without connecting it.
 pub fn create(
     config: &DataplaneConfig,
     connector: &ApiConnector,
     custom_pod_network: watch::Receiver<bool>,
-    first_lists: &TaskTracker,
+    pods: NodePods,
     tasks: &TaskGroup,
-) -> Result<TunnelClient, ClientError> {
-    let pods = Api::<Pod>::all(connector.client(None)?);
-    let host_pods: PodTable<Arc<Pod>> = PodTable::default();
-    let fields = format!("spec.nodeName={},spec.hostNetwork=true", config.node_name);
-    let on_event = update_table(host_pods.clone(), first_lists, |pod| Arc::new(pod.clone()));
-    tasks.spawn(run_watch(vec![pods.clone()], Some(fields), on_event));
-
-    let custom_addresses: PodTable<Vec<IpAddr>> = PodTable::default();
-    let on_event = update_table(custom_addresses.clone(), first_lists, addresses_of);
-    tasks.spawn(watch_custom_addresses(pods, config.node_name.clone(), custom_pod_network, on_event));
-
+) -> TunnelClient {
     let settings = ClientConfig {
         authority: connector.target().authority(),
         instance: format!("{}-{:08x}", config.node_name, rand::random::<u32>()),
@@ -72,10 +52,10 @@ pub fn create(
     };
     let allow = move |destination: SocketAddr| {
         let ip = destination.ip();
-        let host_pods: Vec<Arc<Pod>> = host_pods.lock().values().cloned().collect();
-        let is_custom_address = || custom_addresses.lock().values().any(|addresses| addresses.contains(&ip));
-        is_allowed(destination, &config, &host_pods)
-            || (ip != config.node_ip && Some(ip) != config.node_ipv6 && is_custom_address())
+        // A custom network may use addresses outside the cluster's pod range.
+        let is_custom_address = *custom_pod_network.borrow() && pods.directory.contains(ip);
+        is_allowed(destination, &config, &pods.on_host_network())
+            || (ip != config.node_ip && Some(ip) != config.node_ipv6 && is_custom_address)
     };
     let tunnel = TunnelClient::new(settings, connect, allow);
 
@@ -87,90 +67,37 @@ pub fn create(
             reconnecting.reconnect();
         }
     });
-    Ok(tunnel)
-}
-
-/// Returns the handler that keeps `reduce` of each watched pod in `table`.
-fn update_table<T: Send + 'static>(
-    table: PodTable<T>,
-    first_lists: &TaskTracker,
-    reduce: fn(&Pod) -> T,
-) -> EventHandler<Pod> {
-    track_first_list::<Pod>(first_lists, move |event| match event {
-        ObjectEvent::Applied(key, pod) => drop(table.lock().insert(key, reduce(pod))),
-        ObjectEvent::Deleted(key, _) => drop(table.lock().remove(&key)),
-        ObjectEvent::Synced(present) => table.lock().retain(|key, _| present.contains(key)),
-    })
-}
-
-/// Watches the node's pods while the pod network is custom. Such a network may use addresses outside the cluster's
-/// pod range.
-async fn watch_custom_addresses(
-    pods: Api<Pod>,
-    node: String,
-    mut is_custom: watch::Receiver<bool>,
-    mut on_event: EventHandler<Pod>,
-) {
-    let fields = format!("spec.nodeName={node},spec.hostNetwork=false");
-    loop {
-        let should_watch = *is_custom.borrow_and_update();
-        if !should_watch {
-            on_event(ObjectEvent::Synced(&HashSet::new()));
-        }
-        tokio::select! {
-            () = run_watch(vec![pods.clone()], Some(fields.clone()), &mut on_event), if should_watch => {}
-            changed = is_custom.changed() => if changed.is_err() {
-                return;
-            },
-        }
-    }
-}
-
-/// Returns a pod's addresses, without those that a forged status could use to reach the machine itself or a
-/// cloud's metadata service.
-fn addresses_of(pod: &Pod) -> Vec<IpAddr> {
-    let is_plausible = |address: &IpAddr| {
-        let is_link_local = match address {
-            IpAddr::V4(address) => address.is_link_local(),
-            IpAddr::V6(address) => address.is_unicast_link_local() || address.to_ipv4_mapped().is_some(),
-        };
-        !is_link_local && !address.is_loopback() && !address.is_unspecified()
-    };
-    let entries = pod.status.iter().flat_map(|status| status.pod_ips.iter().flatten());
-    entries.filter_map(|entry| entry.ip.parse::<IpAddr>().ok()).filter(is_plausible).collect()
+    tunnel
 }
 
 /// Returns true if the API server may connect to `destination`. Only the kubelet, pods and Services are
 /// allowed, and nothing else on the machine or its network. A host-network pod, such as many webhooks, is
 /// reachable only on the ports that it declares or listens on.
-fn is_allowed(destination: SocketAddr, config: &DataplaneConfig, host_pods: &[Arc<Pod>]) -> bool {
+fn is_allowed(destination: SocketAddr, config: &DataplaneConfig, host_pods: &[NodePod]) -> bool {
     let ip = destination.ip();
     let port = destination.port();
     if ip == config.node_ip || Some(ip) == config.node_ipv6 {
-        let uids: Vec<&str> = host_pods.iter().filter_map(|pod| pod.metadata.uid.as_deref()).collect();
+        let uids: Vec<&str> = host_pods.iter().map(|pod| pod.uid.as_str()).collect();
         return port == config.kubelet_port
-            || host_pods.iter().any(|pod| declares_tcp_port(pod, port))
+            || host_pods.iter().any(|pod| pod.declares_host_port(port))
             || (!uids.is_empty() && is_pod_port(Path::new("/proc"), &uids, port));
     }
     (ip == Ipv4Addr::LOCALHOST && port == config.kubelet_port)
         || config.cluster_ranges.iter().any(|range| range.contains(ip))
 }
 
-fn declares_tcp_port(pod: &Pod, port: u16) -> bool {
-    let Some(spec) = &pod.spec else { return false };
-    let containers = spec.containers.iter().chain(spec.init_containers.iter().flatten());
-    containers.flat_map(|container| container.ports.iter().flatten()).any(|declared| {
-        declared.container_port == i32::from(port)
-            && matches!(declared.protocol.as_deref(), None | Some("TCP"))
-    })
-}
-
 /// Relays pods' connections to the `kubernetes` Service unchanged. TLS is terminated by the API server.
 /// After `stop`, accepts no more connections, and returns when the open ones have ended.
-pub async fn serve_api(listener: TcpListener, tunnel: TunnelClient, stop: CancellationToken) {
+pub async fn serve_api(
+    listener: TcpListener,
+    tunnel: TunnelClient,
+    pods: NodePods,
+    events: EventRecorder,
+    stop: CancellationToken,
+) {
     let connections = TaskTracker::new();
-    let slots = FairSlotPool::new(MAX_API_CONNECTIONS);
-    let mut last_warning: Option<Instant> = None;
+    let slots = FairSlotPool::new(MAX_DIALS_PER_NODE, pods.directory.clone());
+    let refusals = RefusalReporter { pods, events, recently_warned: KeyedLimiter::new(1) };
     while let Some(accepted) = stop.run_until_cancelled(listener.accept()).await {
         let (stream, peer) = match accepted {
             Ok(accepted) => accepted,
@@ -185,33 +112,17 @@ pub async fn serve_api(listener: TcpListener, tunnel: TunnelClient, stop: Cancel
         };
 
         let Some(slot) = slots.try_acquire(peer.ip()) else {
-            if last_warning.is_none_or(|warned_at| warned_at.elapsed() > WARN_INTERVAL) {
-                last_warning = Some(Instant::now());
-                warn!(pod = %peer.ip(), "a pod has reached its limit of connections to the Service kubernetes");
-            }
+            refusals.report(peer.ip());
             continue;
         };
 
         let tunnel = tunnel.clone();
+        let slots = slots.clone();
+        let refusals = refusals.clone();
         connections.spawn(async move {
-            let _slot = slot;
-            let _ = stream.set_nodelay(true);
-            let _ = sockopt::set_tcp_keepidle(&stream, KEEPALIVE)
-                .and(sockopt::set_socket_keepalive(&stream, true));
-
-            match tunnel.dial(APISERVER).await {
-                Ok(remote) => {
-                    if let Err(error) = base_net::relay(stream, remote).await {
-                        debug!(
-                            error = %base_error::chain(&error),
-                            "failed to relay a pod's connection to the API server"
-                        );
-                    }
-                }
-                Err(error) => debug!(
-                    error = %base_error::chain(&error),
-                    "failed to connect a pod to the API server"
-                ),
+            tokio::select! {
+                () = relay_to_api(stream, &tunnel) => {}
+                () = slots.hold(slot) => refusals.report(peer.ip()),
             }
         });
     }
@@ -221,20 +132,48 @@ pub async fn serve_api(listener: TcpListener, tunnel: TunnelClient, stop: Cancel
     connections.wait().await;
 }
 
+async fn relay_to_api(stream: TcpStream, tunnel: &TunnelClient) {
+    let _ = stream.set_nodelay(true);
+    let _ = sockopt::set_tcp_keepidle(&stream, KEEPALIVE).and(sockopt::set_socket_keepalive(&stream, true));
+    let relayed = async { base_net::relay(stream, tunnel.dial(APISERVER).await?).await };
+    if let Err(error) = relayed.await {
+        debug!(error = %base_error::chain(&error), "failed to relay a pod's connection to the API server");
+    }
+}
+
+/// Reports the clients whose connections to the `kubernetes` Service were closed.
+#[derive(Clone)]
+struct RefusalReporter {
+    pods: NodePods,
+    events: EventRecorder,
+    /// Has a permit for each namespace that has just had a warning. Other clients share the key `None`.
+    recently_warned: KeyedLimiter<Option<String>>,
+}
+
+impl RefusalReporter {
+    fn report(&self, client: IpAddr) {
+        let pod = self.pods.find(client);
+        let namespace = pod.as_ref().and_then(|pod| pod.metadata.namespace.clone());
+        let Some(permit) = self.recently_warned.try_acquire(namespace) else { return };
+        tokio::spawn(async move {
+            tokio::time::sleep(WARN_INTERVAL).await;
+            drop(permit);
+        });
+
+        warn!(%client, "a client has reached its limit of connections to the Service kubernetes");
+        if let Some(pod) = pod {
+            let message = "Closed a connection to the API server, because the namespace has used up its share of the \
+                           node's connections. Share connections between watches, or spread the pods over more nodes.";
+            self.events.pod(&pod, None, EventType::Warning, "TooManyAPIConnections", message);
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use serde_json::json;
 
     use super::*;
-
-    #[test]
-    fn only_plausible_pod_addresses_are_reachable() {
-        let ips =
-            ["192.168.3.4", "fd00::4", "127.0.0.1", "0.0.0.0", "169.254.169.254", "::ffff:127.0.0.1", "x"];
-        let pod = json!({"status": {"podIPs": ips.map(|ip| json!({"ip": ip}))}});
-        let actual = addresses_of(&serde_json::from_value(pod).unwrap());
-        assert_eq!(actual.iter().map(IpAddr::to_string).collect::<Vec<_>>(), ips[..2]);
-    }
 
     #[test]
     fn the_tunnel_reaches_the_kubelet_pods_and_services_only() {
@@ -246,8 +185,9 @@ mod tests {
         });
         let config: DataplaneConfig = serde_json::from_value(config).unwrap();
         let ports = json!([{"containerPort": 9443}, {"containerPort": 22, "protocol": "UDP"}]);
-        let webhook = json!({"spec": {"containers": [{"name": "main", "ports": ports}]}});
-        let host_pods = [Arc::new(serde_json::from_value::<Pod>(webhook).unwrap())];
+        let webhook =
+            json!({"spec": {"hostNetwork": true, "containers": [{"name": "main", "ports": ports}]}});
+        let host_pods = [NodePod::from_pod(&serde_json::from_value(webhook).unwrap())];
 
         for (to, allowed) in [
             ("127.0.0.1:10250", true),

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode};
-use node_network::shares::FairSlotPool;
+use node_network::shares::{FairSlotPool, PodDirectory};
 use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket};
@@ -60,11 +60,11 @@ pub(crate) struct QueryForwarder {
 }
 
 impl QueryForwarder {
-    pub fn new(resolvers: Vec<SocketAddr>, settings: DnsSettings) -> QueryForwarder {
+    pub fn new(resolvers: Vec<SocketAddr>, settings: DnsSettings, pods: &PodDirectory) -> QueryForwarder {
         QueryForwarder {
             settings,
             resolvers,
-            slots: FairSlotPool::new(MAX_CONCURRENT_FORWARDS),
+            slots: FairSlotPool::new(MAX_CONCURRENT_FORWARDS, pods.clone()),
             cache: Mutex::default(),
             pending: Mutex::default(),
             last_failure: Mutex::default(),

@@ -13,7 +13,7 @@ use hickory_proto::rr::{DNSClass, Record, RecordType};
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use node_network::Subnet;
-use node_network::shares::FairSlotPool;
+use node_network::shares::{FairSlotPool, PodDirectory};
 use parking_lot::RwLock;
 use rand::seq::SliceRandom;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -43,11 +43,11 @@ const MAX_QUERY_BYTES: usize = 4096;
 const RECEIVE_BUFFER_BYTES: usize = 2 << 20;
 
 /// Maximum number of UDP queries handled concurrently. Further queries are dropped, and clients retry them. A
-/// pod's share is twice its share of upstream queries, so a slow resolver leaves it room for cluster names.
+/// namespace's share is twice its share of upstream queries, so a slow resolver leaves it room for cluster names.
 const MAX_CONCURRENT_QUERIES: usize = 4096;
 
-/// Maximum number of open TCP connections. A pod that uses TCP for all lookups can then use its whole share of
-/// upstream queries.
+/// Maximum number of open TCP connections. A namespace that uses TCP for all lookups can then use its whole share
+/// of upstream queries.
 const MAX_TCP_CONNECTIONS: usize = 2048;
 const TCP_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -89,11 +89,13 @@ struct ServerState {
     services_synced: AtomicBool,
     slices_synced: AtomicBool,
     forwarder: RwLock<Arc<QueryForwarder>>,
+    pods: PodDirectory,
     query_slots: FairSlotPool,
 }
 
 impl DnsServer {
     pub fn new(config: DnsConfig) -> DnsServer {
+        let pods = PodDirectory::default();
         DnsServer {
             shared: Arc::new(ServerState {
                 zone: RwLock::new(ClusterZone::new(&config.domain, config.ranges)),
@@ -102,8 +104,10 @@ impl DnsServer {
                 forwarder: RwLock::new(Arc::new(QueryForwarder::new(
                     config.resolvers,
                     DnsSettings::default(),
+                    &pods,
                 ))),
-                query_slots: FairSlotPool::new(MAX_CONCURRENT_QUERIES),
+                query_slots: FairSlotPool::new(MAX_CONCURRENT_QUERIES, pods.clone()),
+                pods,
             }),
             observer: |_, _, _, _| {},
         }
@@ -114,11 +118,16 @@ impl DnsServer {
         DnsServer { observer, ..self }
     }
 
+    /// Returns the directory by which clients are charged to their namespaces. The caller keeps it current.
+    pub fn pods(&self) -> &PodDirectory {
+        &self.shared.pods
+    }
+
     /// Applies new settings. If they differ from the current ones, the response cache is cleared.
     pub fn configure(&self, settings: DnsSettings) {
         let mut forwarder = self.shared.forwarder.write();
         if forwarder.settings != settings {
-            *forwarder = Arc::new(QueryForwarder::new(forwarder.resolvers.clone(), settings));
+            *forwarder = Arc::new(QueryForwarder::new(forwarder.resolvers.clone(), settings, self.pods()));
         }
     }
 
@@ -126,7 +135,7 @@ impl DnsServer {
     pub fn set_resolvers(&self, resolvers: Vec<SocketAddr>) {
         let mut forwarder = self.shared.forwarder.write();
         if forwarder.resolvers != resolvers {
-            *forwarder = Arc::new(QueryForwarder::new(resolvers, forwarder.settings.clone()));
+            *forwarder = Arc::new(QueryForwarder::new(resolvers, forwarder.settings.clone(), self.pods()));
         }
     }
 
@@ -364,7 +373,7 @@ async fn serve_udp(dns: &DnsServer, socket: &Arc<UdpSocket>, tasks: &TaskTracker
 }
 
 async fn serve_tcp(dns: &DnsServer, listener: &TcpListener, tasks: &TaskTracker) {
-    let connections = FairSlotPool::new(MAX_TCP_CONNECTIONS);
+    let connections = FairSlotPool::new(MAX_TCP_CONNECTIONS, dns.pods().clone());
     loop {
         let (stream, from) = match listener.accept().await {
             Ok(accepted) => accepted,
@@ -376,10 +385,13 @@ async fn serve_tcp(dns: &DnsServer, listener: &TcpListener, tasks: &TaskTracker)
         };
         let Some(slot) = connections.try_acquire(from.ip()) else { continue };
         let dns = dns.clone();
+        let connections = connections.clone();
         tasks.spawn(async move {
-            // Every connection ends with an error, because the client closes it or stays idle.
-            let _ = serve_connection(&dns, from.ip(), stream).await;
-            drop(slot);
+            tokio::select! {
+                // Every connection ends with an error, because the client closes it or stays idle.
+                _ = serve_connection(&dns, from.ip(), stream) => {}
+                () = connections.hold(slot) => {}
+            }
         });
     }
 }

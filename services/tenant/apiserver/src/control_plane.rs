@@ -8,6 +8,7 @@ use base_clock::SharedClock;
 use base_fair_cpu::{ScheduledFuture, TenantShare};
 use base_ids::ClusterId;
 use base_net::deferred_auth::DeferredAuthServer;
+use base_net::limiter::KeyedLimiter;
 use base_net::tasks::TaskGroup;
 use base_net::tls::TlsError;
 use base_opaque::{Opaque, deref_to_fields};
@@ -94,6 +95,10 @@ pub struct ControlPlaneFields {
     pub(crate) authenticator: Authenticator,
     /// Makes long-running requests check their credentials again.
     pub(crate) revocations_changed: watch::Sender<()>,
+    /// A cluster without nodes has no task that follows their revocations.
+    pub(crate) follows_revoked_nodes: std::sync::Once,
+    /// Has a permit for each namespace that has just had an Event about a refused session.
+    pub(crate) session_warnings: KeyedLimiter<String>,
     pub(crate) authorizer: Arc<ClusterAuthorizer>,
     pki: watch::Sender<ClusterPki>,
     pub(crate) clock: SharedClock,
@@ -214,6 +219,8 @@ impl ControlPlane {
             registry,
             authenticator,
             revocations_changed: watch::Sender::new(()),
+            follows_revoked_nodes: std::sync::Once::new(),
+            session_warnings: KeyedLimiter::new(1),
             authorizer: cluster_authorizer,
             clients: ClientTable::new(clock.monotonic()),
             request_series: RequestSeries::default(),

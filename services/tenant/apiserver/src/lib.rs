@@ -64,4 +64,6 @@ pub use request::info::RequestInfo;
 pub use request_series::MinuteLoad;
 pub use transport::body::stream as stream_body;
 pub use transport::body::{Body, BodyError, Request, Response, erase, hold_while_streaming};
-pub use transport::connection::{AcceptError, ClientAddress, PeerCertificates, serve_connection};
+pub use transport::connection::{
+    AcceptError, ClientAddress, MAX_CONCURRENT_NODE_STREAMS, PeerCertificates, serve_connection,
+};

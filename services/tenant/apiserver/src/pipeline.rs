@@ -364,7 +364,8 @@ async fn serve(
 
     let mount = mount_for(&plane, &info);
     if let Some(mount) = mount.as_ref().filter(|mount| mount.is_long_running(&info.path)) {
-        return Ok(mount.serve(user, request).await);
+        return until_credential_ends(&plane, &chain, &info, mount.serve(user, request).map(Ok).boxed())
+            .await;
     }
 
     // Among long-running requests, only a watch takes a seat, and only until it is established.
@@ -465,7 +466,13 @@ async fn serve(
     }
     .boxed();
     let response = if long_running {
-        until_credential_ends(&api_request, admitted.run(handler).boxed()).await
+        until_credential_ends(
+            &api_request.plane,
+            &api_request.chain,
+            &api_request.info,
+            admitted.run(handler).boxed(),
+        )
+        .await
     } else {
         until_timeout(request_timeout, admitted.run(handler), api_service.is_some()).await
     };
@@ -517,20 +524,22 @@ async fn until_timeout(
 /// Runs the handler of a long-running request. The handler and its response end when the request's credential
 /// expires or is revoked. For upgraded connections, see `ApiRequest::spawn_upgraded`.
 async fn until_credential_ends(
-    request: &ApiRequest,
+    plane: &Arc<ControlPlane>,
+    chain: &CredentialChain,
+    info: &RequestInfo,
     handler: BoxFuture<'_, Result<Response, Status>>,
 ) -> Result<Response, Status> {
-    if request.chain.expires_seconds().is_none() {
+    if chain.expires_seconds().is_none() {
         return handler.await;
     }
-    let mut ended = request.plane.credential_ended(request.chain.clone()).boxed();
+    let mut ended = plane.credential_ended(chain.clone()).boxed();
     let response = tokio::select! {
         biased;
         () = &mut ended => return Err(Status::unauthorized()),
         response = handler => response?,
     };
     // A watch may end at any time. Other responses must not look complete.
-    let error = (request.info.verb != "watch").then_some("the credential has expired or is revoked");
+    let error = (info.verb != "watch").then_some("the credential has expired or is revoked");
     Ok(response.map(|body| body::take_until(body, poll_when_woken(ended).boxed(), error)))
 }
 

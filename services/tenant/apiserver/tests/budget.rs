@@ -443,7 +443,7 @@ where
     tokio::spawn(async move {
         let tenant = base_ids::ClusterId::generate();
         let share = TenantShare::new();
-        serve_connection(tenant, server, &share, CancellationToken::new(), move |_| handler()).await;
+        serve_connection(tenant, server, &[], &share, CancellationToken::new(), move |_| handler()).await;
     });
     client
 }

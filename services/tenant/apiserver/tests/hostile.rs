@@ -249,7 +249,12 @@ struct RecordingDialer(Mutex<Vec<SocketAddr>>);
 
 #[async_trait]
 impl NodeDialer for RecordingDialer {
-    async fn dial(&self, node: &str, address: SocketAddr) -> std::io::Result<Box<dyn NodeStream>> {
+    async fn dial(
+        &self,
+        node: &str,
+        address: SocketAddr,
+        _: Option<&str>,
+    ) -> std::io::Result<Box<dyn NodeStream>> {
         self.0.lock().unwrap().push(address);
         Err(std::io::Error::other(format!("{node} was asked for {address}")))
     }

@@ -28,7 +28,15 @@ struct FakeNode {
 
 #[async_trait]
 impl NodeDialer for FakeNode {
-    async fn dial(&self, node: &str, address: SocketAddr) -> std::io::Result<Box<dyn NodeStream>> {
+    async fn dial(
+        &self,
+        node: &str,
+        address: SocketAddr,
+        owner: Option<&str>,
+    ) -> std::io::Result<Box<dyn NodeStream>> {
+        if owner == Some("namespace greedy") {
+            return Err(std::io::ErrorKind::ResourceBusy.into());
+        }
         let (client_end, server_end) = tokio::io::duplex(64 * 1024);
         if node == "n1" && address.to_string() == "10.244.0.5:8080" {
             // A pod that serves plain HTTP.
@@ -169,6 +177,81 @@ pub async fn cluster_with_node() -> support::TestCluster {
     }
 
     cluster
+}
+
+/// Each stream of a tunnel is a request. Its body is left unread while the user of a log does not read.
+#[tokio::test(start_paused = true)]
+async fn unread_streams_do_not_block_the_connection_of_a_node() {
+    let pki = ClusterPki::generate().unwrap();
+    for (user, group, is_served) in [("system:node:n1", "system:nodes", true), ("ann", "users", false)] {
+        let identity = pki.issue_client(user, &[group], base_net::pki::YEAR).unwrap();
+        let peer = base_net::pki::certs_from_pem(&identity.cert_pem).unwrap();
+        let handler = async |request: tenant_apiserver::Request| {
+            if request.uri().path() == "/unread" {
+                std::future::pending::<()>().await;
+            }
+            request.into_body().collect().await.unwrap();
+            http::Response::new(tenant_apiserver::erase(Full::<Bytes>::default()))
+        };
+        let (client, server) = tokio::io::duplex(64 * 1024);
+        tokio::spawn(async move {
+            let share = base_fair_cpu::TenantShare::new();
+            let tenant = base_ids::ClusterId::generate();
+            tenant_apiserver::serve_connection(tenant, server, &peer, &share, Default::default(), handler)
+                .await;
+        });
+
+        let executor = hyper_util::rt::TokioExecutor::new();
+        let (sender, connection) =
+            hyper::client::conn::http2::handshake(executor, TokioIo::new(client)).await.unwrap();
+        tokio::spawn(connection);
+        let post = |path: &str| {
+            let body = Full::new(Bytes::from_static(&[0; 256 * 1024]));
+            sender
+                .clone()
+                .send_request(http::Request::post(format!("https://cluster{path}")).body(body).unwrap())
+        };
+
+        let _unread: Vec<_> = (0..100).map(|_| post("/unread")).collect();
+        tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+        let response = tokio::time::timeout(std::time::Duration::from_secs(5), post("/webhook")).await;
+        assert_eq!(matches!(response, Ok(Ok(_))), is_served, "{user}");
+    }
+}
+
+#[tokio::test]
+async fn a_namespace_over_its_share_of_a_node_gets_429_and_one_event() {
+    const NAMESPACE: &str = "/api/v1/namespaces/greedy";
+    let cluster = cluster_with_node().await;
+    cluster.create("/api/v1/namespaces", json!({"metadata": {"name": "greedy"}})).await;
+    cluster.create(&format!("{NAMESPACE}/serviceaccounts"), json!({"metadata": {"name": "default"}})).await;
+    let pod = json!({"metadata": {"name": "web"}, "spec": {"nodeName": "n1", "containers": [{"name": "c", "image": "x"}]}});
+    cluster.create(&format!("{NAMESPACE}/pods"), pod).await;
+    let status = json!({"status": {"podIP": "10.244.0.5"}});
+    cluster.admin_send("PATCH", &format!("{NAMESPACE}/pods/web/status"), status).await;
+
+    let admin = cluster.pki.issue_client("ann", &["system:masters"], base_net::pki::YEAR).unwrap();
+    let upgrade = [("connection", "Upgrade"), ("upgrade", "SPDY/3.1")];
+    for (path, headers) in [
+        ("log?follow=true", &[][..]),
+        ("proxy/", &[]),
+        ("exec?command=cat&stdout=1", &upgrade),
+        ("portforward?ports=80", &upgrade),
+    ] {
+        let path = format!("{NAMESPACE}/pods/web/{path}");
+        assert_eq!(
+            cluster.send_streaming(Some(&admin), "GET", &path, headers, "").await.status(),
+            429,
+            "{path}"
+        );
+    }
+
+    let list =
+        async || Ok(cluster.admin_send("GET", &format!("{NAMESPACE}/events"), Value::Null).await.json());
+    let wait = base_poll::Wait::up_to(std::time::Duration::from_secs(30));
+    let events = wait.until("the Event", list, |events| events["items"] != json!([])).await.unwrap();
+    assert_eq!(events["items"].as_array().unwrap().len(), 1);
+    assert_eq!(events["items"][0]["reason"], "TooManySessions");
 }
 
 #[tokio::test]

@@ -195,7 +195,7 @@ impl ClusterOutbound {
                 let dialer = self.dialer.as_ref().ok_or_else(|| {
                     OutboundError::NoEndpoint(format!("dial tcp {address}: no tunnel to node {node:?}"))
                 })?;
-                dialer.dial(node, *address).await.map_err(|cause| OutboundError::Connect {
+                dialer.dial(node, *address, None).await.map_err(|cause| OutboundError::Connect {
                     address: *address,
                     cause: crate::egress::go_connect_error(cause),
                 })?

@@ -201,7 +201,12 @@ impl FakeNodeDialer {
 
 #[async_trait]
 impl NodeDialer for FakeNodeDialer {
-    async fn dial(&self, node: &str, address: SocketAddr) -> io::Result<Box<dyn NodeStream>> {
+    async fn dial(
+        &self,
+        node: &str,
+        address: SocketAddr,
+        _: Option<&str>,
+    ) -> io::Result<Box<dyn NodeStream>> {
         if node != self.node {
             return Err(io::Error::other(format!("no tunnel to node {node:?}")));
         }

@@ -18,7 +18,7 @@ pub fn is_store_failure(status: &Status) -> bool {
 }
 
 /// Converts a write error. Callers handle conflicts themselves where they know which operation failed.
-pub(crate) fn write_status(cause: &WriteError) -> Status {
+pub fn write_status(cause: &WriteError) -> Status {
     match cause {
         WriteError::Rejected(ApplyError::Conflict { .. }) => Status::failure(
             409,

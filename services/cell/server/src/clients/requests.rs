@@ -131,7 +131,7 @@ pub(crate) async fn serve<S>(
     };
 
     tokio::select! {
-        () = tenant_apiserver::serve_connection(id, stream, &frontend.share, close.clone(), handler) => {}
+        () = tenant_apiserver::serve_connection(id, stream, &certificates, &frontend.share, close.clone(), handler) => {}
         () = close_when_excluded => {}
         () = leave_for_another_replica => {}
     }

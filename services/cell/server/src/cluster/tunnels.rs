@@ -23,6 +23,9 @@ use crate::peers::relay::{self, RelayConnections};
 /// SNI (`docs/architecture.md`).
 const APISERVER: &str = "apiserver";
 
+// The API server cannot name the tunnel's limit, which its connections with nodes must allow.
+const _: () = assert!(tenant_apiserver::MAX_CONCURRENT_NODE_STREAMS == base_tunnel::MAX_CONCURRENT_STREAMS);
+
 /// The collection of Node objects.
 const NODES: &str = "nodes";
 
@@ -37,15 +40,20 @@ pub(crate) struct TunnelDialer {
 
 #[async_trait]
 impl NodeDialer for TunnelDialer {
-    async fn dial(&self, node: &str, address: SocketAddr) -> io::Result<Box<dyn NodeStream>> {
+    async fn dial(
+        &self,
+        node: &str,
+        address: SocketAddr,
+        owner: Option<&str>,
+    ) -> io::Result<Box<dyn NodeStream>> {
         if !self.registry.is_connected(node)
             && let Some(cell) = self.peers.tunnel_holder(self.cluster, &self.group.cells(), node)
         {
             return Ok(Box::new(
-                relay::open(&self.peers, &self.relays, cell, self.cluster, node, address).await?,
+                relay::open(&self.peers, &self.relays, cell, self.cluster, node, address, owner).await?,
             ));
         }
-        Ok(Box::new(self.registry.open(node, address).await?))
+        Ok(Box::new(self.registry.open(node, address, owner).await?))
     }
     fn connected(&self) -> Vec<String> {
         let mut nodes = self.registry.connected();

@@ -92,6 +92,7 @@ pub(crate) async fn open(
     cluster: ClusterId,
     node: &str,
     address: SocketAddr,
+    owner: Option<&str>,
 ) -> io::Result<DuplexStream> {
     let not_connected =
         |reason: String| io::Error::new(io::ErrorKind::NotConnected, format!("node {node}: {reason}"));
@@ -104,6 +105,7 @@ pub(crate) async fn open(
         cluster_id: Bytes::copy_from_slice(cluster.as_uuid().as_bytes()),
         node: node.to_owned(),
         address: address.to_string(),
+        owner: owner.unwrap_or_default().to_owned(),
     };
     // The channel is new and empty, so this send cannot fail.
     let _ = chunks.try_send(chunk(Message::Open(open_request)));

@@ -160,7 +160,8 @@ pub(crate) async fn serve_relay(
         ));
     }
     let (chunks, outbound) = mpsc::channel(CHUNK_QUEUE_CAPACITY);
-    let opened = hosted.tunnels().open(&open_request.node, address).await;
+    let owner = Some(open_request.owner.as_str()).filter(|owner| !owner.is_empty());
+    let opened = hosted.tunnels().open(&open_request.node, address, owner).await;
     let response = match &opened {
         Ok(_) => RelayOpened::default(),
         Err(error) => {

@@ -29,7 +29,7 @@ const MAX_CONNECTIONS: usize = 1000;
 const MAX_UNAUTHENTICATED_CONNECTIONS: usize = 256;
 
 /// Connections with a client certificate that cannot be evicted, in total and per subject. Any certificate of the
-/// cluster counts, also one without permissions. One subject's share covers all streams of a tunnel.
+/// cluster counts, also one without permissions. One subject's share covers all sessions of a tunnel.
 const MAX_PROTECTED_CONNECTIONS: usize = 704;
 const MAX_PROTECTED_CONNECTIONS_PER_SUBJECT: usize = 512;
 

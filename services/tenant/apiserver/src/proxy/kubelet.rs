@@ -22,6 +22,7 @@ use tenant_client::RequestAttributes;
 use tenant_registry::{GetOptions, RequestContext};
 
 use crate::control_plane::ControlPlane;
+use crate::proxy::dial::{DialError, StreamPurpose, dial};
 use crate::proxy::upgrade;
 use crate::request::context::{ApiRequest, RequestPayload};
 use crate::request::info::ResourcePath;
@@ -59,8 +60,12 @@ pub async fn log(
     );
     let target = if query.is_empty() { path } else { format!("{path}?{query}") };
     let kubelet_address = address(&request.plane, node).await?;
-    let kubelet = KubeletConnection::connect(&request.plane, node, kubelet_address).await;
-    let mut kubelet = kubelet.map_err(|error| error.to_get_status(&target))?;
+    let kubelet =
+        KubeletConnection::connect(&request.plane, node, kubelet_address, StreamPurpose::Pod(&pod)).await;
+    // The message is that of Go's HTTP client, so that users can search for it.
+    let describe =
+        |cause: &str| Status::unclassified(format!("Get \"https://{kubelet_address}{target}\": {cause}"));
+    let mut kubelet = kubelet.map_err(|error| error.to_status(describe))?;
     let response = kubelet.send(Method::GET, &target).await?;
     let response = check_log_response(response, &resource_path.name).await?;
     if upgrade::is_websocket(&request.headers) {
@@ -114,9 +119,10 @@ pub async fn stream(
     let kubelet_address = address(&request.plane, node).await?;
     upgrade::require_upgrade(request)?;
 
-    let kubelet = KubeletConnection::connect(&request.plane, node, kubelet_address)
-        .await
-        .map_err(|error| error.to_dial_status())?;
+    let kubelet =
+        KubeletConnection::connect(&request.plane, node, kubelet_address, StreamPurpose::Pod(&pod)).await;
+    let describe = |cause: &str| Status::unclassified(format!("error dialing backend: {cause}"));
+    let kubelet = kubelet.map_err(|error| error.to_status(describe))?;
     upgrade::tunnel(request, payload.upgrade, kubelet, &target).await
 }
 
@@ -318,25 +324,6 @@ pub struct KubeletConnection {
     authority: String,
 }
 
-/// A failure to connect to a kubelet. The caller chooses the message format.
-pub struct KubeletDialError {
-    address: SocketAddr,
-    cause: String,
-}
-
-impl KubeletDialError {
-    /// Formats the error like a failed GET in Go's HTTP client, so that users can search for it.
-    fn to_get_status(&self, target: &str) -> Status {
-        Status::unclassified(format!("Get \"https://{}{target}\": {}", self.address, self.cause))
-    }
-    fn to_dial_status(&self) -> Status {
-        Status::unclassified(format!("error dialing backend: {}", self.cause))
-    }
-    pub fn to_proxy_status(&self) -> Status {
-        Status::unavailable(format!("error trying to reach service: {}", self.cause))
-    }
-}
-
 /// Returns the address of the kubelet on `node`.
 pub async fn address(plane: &Arc<ControlPlane>, node: &str) -> Result<SocketAddr, Status> {
     let options = GetOptions { resource_version: "0".to_owned() };
@@ -361,23 +348,23 @@ impl KubeletConnection {
         plane: &Arc<ControlPlane>,
         node: &str,
         address: SocketAddr,
-    ) -> Result<KubeletConnection, KubeletDialError> {
-        let dial_error = |cause: String| KubeletDialError { address, cause };
+        purpose: StreamPurpose<'_>,
+    ) -> Result<KubeletConnection, DialError> {
         let authority = address.to_string();
 
         let attempt = async {
             if !plane.egress.may_reach_inside(address) {
                 // Otherwise a user who can write a node's status could reach addresses that only the node may
                 // reach.
-                return Err(format!("dial tcp {address}: address not allowed"));
+                return Err(format!("dial tcp {address}: address not allowed").into());
             }
             if tenant_auth::is_api_server_name(node) {
                 // The API server's own certificate would match, so a node could route us back to ourselves
                 // with our own permissions.
-                return Err(format!("node name {node:?} is the API server's own"));
+                return Err(format!("node name {node:?} is the API server's own").into());
             }
 
-            let stream = dial(plane, node, address).await?;
+            let stream = dial(plane, node, address, purpose).await?;
             let name = ServerName::try_from(node.to_owned())
                 .map_err(|_| format!("node name {node:?} is not a valid DNS name for a certificate"))?;
             let config = client_config(plane)?;
@@ -385,14 +372,11 @@ impl KubeletConnection {
                 .connect(name, stream)
                 .await
                 .map_err(|cause| format!("tls: {cause}"))?;
-            handshake(plane, tls).await
+            handshake(plane, tls).await.map_err(DialError::Failed)
         };
 
-        let sender = match tokio::time::timeout(DIAL_TIMEOUT, attempt).await {
-            Ok(Ok(sender)) => sender,
-            Ok(Err(cause)) => return Err(dial_error(cause)),
-            Err(_) => return Err(dial_error(format!("dial tcp {authority}: i/o timeout"))),
-        };
+        let attempt = tokio::time::timeout(DIAL_TIMEOUT, attempt).await;
+        let sender = attempt.map_err(|_| format!("dial tcp {authority}: i/o timeout"))??;
         Ok(KubeletConnection { sender, authority })
     }
 
@@ -419,18 +403,6 @@ impl KubeletConnection {
     pub fn authority(&self) -> &str {
         &self.authority
     }
-}
-
-/// Opens a raw stream to `address` through the tunnel of `node`.
-pub async fn dial(
-    plane: &Arc<ControlPlane>,
-    node: &str,
-    address: SocketAddr,
-) -> Result<Box<dyn tenant_client::NodeStream>, String> {
-    let Some(dialer) = &plane.dialer else {
-        return Err(format!("dial tcp {address}: no tunnel to node {node:?}"));
-    };
-    dialer.dial(node, address).await.map_err(|cause| format!("dial tcp {address}: {cause}"))
 }
 
 /// Performs the HTTP/1.1 handshake over `stream`. A background task drives the connection until it closes or

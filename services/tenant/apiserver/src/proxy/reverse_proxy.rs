@@ -22,6 +22,7 @@ use rustls_pki_types::ServerName;
 use tenant_outbound::{port_name, ready_endpoints};
 use tenant_registry::{ListOptions, RequestContext};
 
+use crate::proxy::dial::{StreamPurpose, dial};
 use crate::proxy::kubelet::{self, KubeletConnection, PODS};
 use crate::proxy::link_rewriting::{HtmlRewriter, LinkRewriter};
 use crate::proxy::upgrade;
@@ -247,13 +248,15 @@ impl ProxyBackend {
         node: &str,
         address: SocketAddr,
         scheme: &str,
+        purpose: StreamPurpose<'_>,
     ) -> Result<ProxyBackend, Status> {
         let unreachable =
             |cause: String| Status::unavailable(format!("error trying to reach service: {cause}"));
         if !request.plane.egress.may_reach_inside(address) {
             return Err(Status::bad_request("address not allowed"));
         }
-        let stream = kubelet::dial(&request.plane, node, address).await.map_err(unreachable)?;
+        let stream =
+            dial(&request.plane, node, address, purpose).await.map_err(|error| error.to_proxy_status())?;
         let sender = if scheme == "https" {
             let tls = tokio_rustls::TlsConnector::from(tenant_outbound::unverified_tls_config())
                 .connect(ServerName::IpAddress(address.ip().into()), stream)
@@ -289,7 +292,14 @@ async fn connect_to_pod(
     let node = pod.get_str("spec.nodeName").filter(|node| !node.is_empty());
     match (ip, node) {
         (Some(ip), Some(node)) => {
-            ProxyBackend::connect(request, node, SocketAddr::new(ip, port), proxy_target.scheme).await
+            ProxyBackend::connect(
+                request,
+                node,
+                SocketAddr::new(ip, port),
+                proxy_target.scheme,
+                StreamPurpose::Pod(&pod),
+            )
+            .await
         }
         _ => Err(Status::bad_request("address not allowed")),
     }
@@ -359,7 +369,14 @@ async fn connect_to_service(
         let mut ips = pod.get_array("status.podIPs").iter().filter_map(|entry| entry.get("ip")?.as_str());
         if ips.any(|ip| ip.parse() == Ok(address.ip())) {
             let node = pod.get_str("spec.nodeName").unwrap_or_default();
-            return ProxyBackend::connect(request, node, address, proxy_target.scheme).await;
+            return ProxyBackend::connect(
+                request,
+                node,
+                address,
+                proxy_target.scheme,
+                StreamPurpose::Pod(&pod),
+            )
+            .await;
         }
     }
     Err(Status::unavailable(format!("no endpoints available for service {:?}", proxy_target.name)))
@@ -402,9 +419,18 @@ async fn connect_to_node(
     }
     if address != kubelet {
         // Do not present the kubelet client certificate to other ports on the node.
-        return ProxyBackend::connect(request, proxy_target.name, address, proxy_target.scheme).await;
+        return ProxyBackend::connect(
+            request,
+            proxy_target.name,
+            address,
+            proxy_target.scheme,
+            StreamPurpose::NodeProxy,
+        )
+        .await;
     }
-    let kubelet = KubeletConnection::connect(&request.plane, proxy_target.name, address).await;
+    let kubelet =
+        KubeletConnection::connect(&request.plane, proxy_target.name, address, StreamPurpose::NodeProxy)
+            .await;
     let kubelet = kubelet.map_err(|error| error.to_proxy_status())?;
     let authority = kubelet.authority().to_owned();
     Ok(ProxyBackend { sender: BackendSender::Kubelet(kubelet), authority })

@@ -18,6 +18,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use uuid::Uuid;
 
 use crate::control_plane::ControlPlane;
+use crate::proxy::dial::StreamPurpose;
 use crate::proxy::kubelet::{self, KubeletConnection};
 use crate::transport::body::read_within;
 
@@ -159,8 +160,9 @@ async fn scrape_and_cache(
 
 async fn scrape_node(plane: &Arc<ControlPlane>, node: &str) -> Result<NodeSample, Status> {
     let address = kubelet::address(plane, node).await?;
-    let mut kubelet =
-        KubeletConnection::connect(plane, node, address).await.map_err(|error| error.to_proxy_status())?;
+    let mut kubelet = KubeletConnection::connect(plane, node, address, StreamPurpose::ControlPlane)
+        .await
+        .map_err(|error| error.to_proxy_status())?;
     let response = kubelet.send(Method::GET, "/stats/summary?only_cpu_and_memory=true").await?;
     if !response.status().is_success() {
         return Err(Status::unavailable(format!("the kubelet responded with {}", response.status())));
