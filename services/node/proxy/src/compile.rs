@@ -206,6 +206,21 @@ pub fn compile_local(local: &LocalService) -> ServiceRules {
     compiled
 }
 
+/// Compiles a Service that selects the cluster's DNS server, for a node that has that server built in. NodeLocal
+/// DNSCache takes over the usual address, and asks such a Service.
+pub fn compile_dns_alias(service: &ServiceModel, listener: SocketAddr) -> ServiceRules {
+    let mut compiled = ServiceRules::default();
+    for &address in service.cluster_ips.iter().filter(|address| address.is_ipv4() == listener.is_ipv4()) {
+        for protocol in [Protocol::Udp, Protocol::Tcp] {
+            let local = compile_local(&LocalService { address, port: 53, protocol, listener });
+            compiled.chains.extend(local.chains);
+            compiled.elements.extend(local.elements);
+            compiled.udp_targets.extend(local.udp_targets);
+        }
+    }
+    compiled
+}
+
 /// The endpoints that receive traffic.
 #[derive(Debug, Default)]
 struct SelectedEndpoints {

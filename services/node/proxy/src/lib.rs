@@ -5,7 +5,7 @@
 //! transaction. An endpoint change touches only its own elements, and the number of lookups per packet does
 //! not depend on the number of Services. These three modules do no I/O. [`ServiceProxy`] is the loop that
 //! receives changes and applies them with `nft` or over netlink (`kernel`). [`HealthServers`] serves the health
-//! checks of load balancers, and may run in another process.
+//! checks of load balancers, and may run in another process. `budget` limits the rules of each namespace.
 //!
 //! The behavior follows <https://kubernetes.io/docs/reference/networking/virtual-ips/>.
 //!
@@ -13,6 +13,7 @@
 //! masquerading of pod traffic that leaves the cluster (`node-network`).
 
 mod affinity;
+mod budget;
 pub mod compile;
 mod health;
 mod kernel;

@@ -79,6 +79,8 @@ pub struct ServiceModel {
     pub health_port: Option<u16>,
     /// sessionAffinity: ClientIP
     pub affinity_seconds: Option<u32>,
+    /// True for a Service in `kube-system` that selects the pods of the cluster's DNS server.
+    pub selects_cluster_dns: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -127,7 +129,16 @@ impl ServiceModel {
             client_ip.and_then(|client_ip| client_ip.timeout_seconds).unwrap_or(10_800)
         });
 
+        let app = spec
+            .selector
+            .as_ref()
+            .filter(|labels| labels.len() == 1)
+            .and_then(|labels| labels.get("k8s-app"));
+        let selects_cluster_dns = service.metadata.namespace.as_deref() == Some("kube-system")
+            && app.is_some_and(|app| app == "kube-dns");
+
         Some(ServiceModel {
+            selects_cluster_dns,
             cluster_ips,
             external_ips: spec.external_ips.iter().flatten().filter_map(|ip| ip.parse().ok()).collect(),
             load_balancer_ips: load_balancer_ips.collect(),

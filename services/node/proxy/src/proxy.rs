@@ -1,6 +1,7 @@
 //! The loop that keeps the kernel's nftables table in sync with Services and EndpointSlices.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -14,8 +15,10 @@ use tokio::sync::{Notify, watch};
 use tracing::warn;
 
 use crate::affinity;
+use crate::budget::{self, ServiceBudget};
 use crate::compile::{
-    LocalService, ProxyNodeConfig, ServiceRules, UdpTarget, UdpTargets, compile, compile_local,
+    LocalService, ProxyNodeConfig, ServiceRules, UdpTarget, UdpTargets, compile, compile_dns_alias,
+    compile_local,
 };
 use crate::health::{HealthPorts, HealthStatus};
 use crate::kernel::{NetlinkSocket, elements, flows};
@@ -35,6 +38,15 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// kube-proxy.
 const UNHEALTHY_AFTER: Duration = Duration::from_secs(60);
 
+/// Number of new shared chains after which the table is rebuilt without the unused ones. A Service leaves some behind
+/// for each number of endpoints that it has had.
+const MAX_NEW_SHARED_CHAINS: usize = 2000;
+
+/// An update that takes longer than this is followed by a pause of its own length, so that a namespace that keeps
+/// changing large Services cannot keep a core busy. An ordinary one takes milliseconds.
+const SLOW_UPDATE: Duration = Duration::from_millis(250);
+const MAX_PAUSE: Duration = Duration::from_secs(3);
+
 /// The Service proxy of one node.
 ///
 /// Pass it Services and EndpointSlices from the API, in any order, and drive it with [`ServiceProxy::run`].
@@ -53,6 +65,7 @@ struct ProxyState {
     /// The generation of the model that has been applied to the kernel.
     applied: watch::Sender<Option<u64>>,
     health_ports: watch::Sender<Option<HealthPorts>>,
+    rejected: watch::Sender<BTreeSet<(String, String)>>,
     /// UDP destinations whose conntrack entries still need to be checked.
     pending_udp_targets: Mutex<UdpTargets>,
     wake_flows: Notify,
@@ -64,6 +77,9 @@ struct ProxyModel {
     local_services: Vec<LocalService>,
     /// True while another proxy handles all Services except `local_services`.
     local_only: bool,
+    /// The node's DNS server, unless the cluster has replaced it.
+    dns_listener: Option<SocketAddr>,
+    budget: ServiceBudget,
     /// True if `local_services` or `local_only` has changed since the table was built.
     scope_changed: bool,
     draining: bool,
@@ -97,6 +113,7 @@ impl ServiceProxy {
                 wake: Notify::new(),
                 applied: watch::Sender::new(None),
                 health_ports: watch::Sender::new(None),
+                rejected: watch::Sender::default(),
                 pending_udp_targets: Mutex::default(),
                 wake_flows: Notify::new(),
             }),
@@ -120,6 +137,22 @@ impl ServiceProxy {
         (model.local_services, model.local_only, model.scope_changed) = (local_services, local_only, true);
         model.dirty.extend(model.services.keys().cloned());
         self.notify_changed(guard);
+    }
+
+    /// Sets the node's DNS server. It then serves the Services that select `k8s-app=kube-dns` and have no endpoints.
+    pub fn set_dns_listener(&self, listener: Option<SocketAddr>) {
+        let mut guard = self.shared.model.lock();
+        let model = &mut *guard;
+        model.dns_listener = listener;
+        let aliases = model.services.iter().filter(|(_, service)| service.selects_cluster_dns);
+        model.dirty.extend(aliases.map(|(key, _)| key.clone()));
+        self.notify_changed(guard);
+    }
+
+    /// Returns the namespaces and names of the Services that need more rules than their namespace may have. Connections
+    /// to them are refused.
+    pub fn rejected_services(&self) -> watch::Receiver<BTreeSet<(String, String)>> {
+        self.shared.rejected.subscribe()
     }
 
     /// Adds or updates a Service.
@@ -269,6 +302,7 @@ impl ServiceProxy {
         table_check.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut netlink = None;
         let mut updates = UpdateHistory::NeverApplied;
+        let mut rebuilt_shared_chains = None;
 
         loop {
             tokio::select! {
@@ -284,14 +318,29 @@ impl ServiceProxy {
             let started = Instant::now();
             let (generation, changes) = {
                 let mut model = self.shared.model.lock();
+                let model = &mut *model;
+                if rebuilt_shared_chains
+                    .is_some_and(|count| rules.shared_chain_count() > count + MAX_NEW_SHARED_CHAINS)
+                {
+                    model.scope_changed = true;
+                    model.dirty.extend(model.services.keys().cloned());
+                }
                 let Some(taken) = model.take_changes() else { continue };
                 if model.scope_changed {
-                    (rules, in_kernel) = (model.new_table(table), false);
+                    (rules, in_kernel, rebuilt_shared_chains) = (model.new_table(table), false, None);
                 }
+
+                let rejected =
+                    model.budget.rejected().iter().map(|key| (key.namespace.clone(), key.name.clone()));
+                let rejected: BTreeSet<_> = rejected.collect();
+                self.shared
+                    .rejected
+                    .send_if_modified(|last| std::mem::replace(last, rejected.clone()) != rejected);
                 taken
             };
 
             let mut change = rules.update(changes);
+            rebuilt_shared_chains.get_or_insert(rules.shared_chain_count());
             // Flows to a local Service lead to its listener, whatever the Service's endpoints are.
             change.udp_targets.retain(|target, _| !self.shared.model.lock().is_local(target));
             in_kernel = (in_kernel && self.apply(&change, &mut netlink).await) || self.rebuild(&rules).await;
@@ -303,6 +352,9 @@ impl ServiceProxy {
             self.shared.health_ports.send_replace(Some(health));
             if in_kernel {
                 self.shared.applied.send_replace(Some(generation));
+                if started.elapsed() > SLOW_UPDATE {
+                    tokio::time::sleep(started.elapsed().min(MAX_PAUSE)).await;
+                }
             } else {
                 tokio::time::sleep(RETRY_DELAY).await;
                 self.shared.wake.notify_one();
@@ -409,11 +461,32 @@ impl ProxyModel {
         if !self.services_complete || !self.slices_complete {
             return None;
         }
+
+        let slices_of =
+            |key: &ServiceKey| Vec::from_iter(self.slices.get(key).into_iter().flat_map(BTreeMap::values));
+        let mut dirty = std::mem::take(&mut self.dirty);
+        for key in &dirty {
+            let service = self.services.get(key).filter(|_| !self.local_only);
+            self.budget.set_cost(key, service.map(|service| budget::cost(service, &slices_of(key))));
+        }
+        dirty.extend(self.budget.decide());
+
         let mut compiled = Vec::new();
-        for key in std::mem::take(&mut self.dirty) {
+        for key in dirty {
+            let slices = slices_of(&key);
+            let is_empty = slices.iter().all(|slice| slice.endpoints.is_empty());
+            let alias = self.services.get(&key).filter(|service| service.selects_cluster_dns && is_empty);
+            // The usual address of the server is among the local Services already.
+            let alias = alias.filter(|alias| {
+                self.local_services.iter().all(|local| !alias.cluster_ips.contains(&local.address))
+            });
+
             let service = self.services.get(&key).filter(|_| !self.local_only);
-            let slices: Vec<&SliceModel> =
-                self.slices.get(&key).into_iter().flat_map(BTreeMap::values).collect();
+            let refusing = service
+                .filter(|_| self.budget.rejected().contains(&key))
+                .map(|service| ServiceModel { ports: Vec::new(), health_port: None, ..service.clone() });
+            let service = refusing.as_ref().or(service);
+
             self.health_checks.remove(&key);
             if let Some(port) = service.and_then(|service| service.health_port) {
                 let endpoints = slices.iter().flat_map(|slice| &slice.endpoints);
@@ -422,7 +495,11 @@ impl ProxyModel {
                 let addresses: HashSet<_> = local_endpoints.map(|endpoint| endpoint.address).collect();
                 self.health_checks.insert(key.clone(), (port, addresses.len()));
             }
-            let rules = service.map(|service| compile(&key, service, &slices, &self.config));
+
+            let rules = match alias.zip(self.dns_listener) {
+                Some((alias, listener)) => Some(compile_dns_alias(alias, listener)),
+                None => service.map(|service| compile(&key, service, &slices, &self.config)),
+            };
             compiled.push((key, rules));
         }
         Some((self.generation, compiled))

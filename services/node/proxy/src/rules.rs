@@ -142,6 +142,10 @@ impl RuleTable {
         compiled.elements = elements.collect();
     }
 
+    pub(crate) fn shared_chain_count(&self) -> usize {
+        self.shared.len()
+    }
+
     /// Returns a script that rebuilds the whole table, regardless of the kernel's current state.
     pub fn full_script(&self) -> String {
         let mut script = NftScript::default();

@@ -337,3 +337,45 @@ fn only_local_services_remain_while_another_proxy_runs() {
     }
     lab.b.expect(WEB, "a");
 }
+
+#[test]
+#[ignore = "needs root; run `cargo xtask test --system`"]
+fn a_second_service_for_the_dns_pods_reaches_the_built_in_server() {
+    let lab = ProxyLab::start();
+    lab.proxy.set_dns_listener(Some("192.0.2.1:7443".parse().unwrap()));
+    for (namespace, address) in [("kube-system", "10.96.0.53"), ("other", "10.96.0.54")] {
+        let ports = json!([{"port": 53, "protocol": "UDP"}, {"name": "tcp", "port": 53}]);
+        let spec = json!({"clusterIP": address, "selector": {"k8s-app": "kube-dns"}, "ports": ports});
+        let service =
+            json!({"metadata": {"namespace": namespace, "name": "kube-dns-upstream"}, "spec": spec});
+        lab.proxy.update_service(&serde_json::from_value(service).unwrap());
+    }
+    lab.wait_synced();
+
+    // NodeLocal DNSCache asks from the node's own network.
+    lab.node.expect_eventually("10.96.0.53:53", "node");
+    lab.a.expect_eventually("udp 10.96.0.53:53", "node");
+    lab.a.expect("10.96.0.54:53", "refused");
+
+    lab.proxy.set_dns_listener(None);
+    lab.wait_synced();
+    lab.a.expect("10.96.0.53:53", "refused");
+}
+
+#[test]
+#[ignore = "needs root; run `cargo xtask test --system`"]
+fn a_service_over_the_limit_refuses_connections_until_it_fits() {
+    let lab = ProxyLab::start();
+    let affinity = json!({"sessionAffinity": "ClientIP"});
+    let many: Vec<Value> =
+        (0..400).map(|n| remote_endpoint(&format!("10.244.{}.{}", 9 + n / 200, n % 200))).collect();
+
+    lab.apply_web(affinity.clone(), &many);
+    assert_eq!(*lab.proxy.rejected_services().borrow(), [("ns".to_owned(), "web".to_owned())].into());
+    lab.a.expect("10.96.0.50:80", "refused");
+    lab.a.expect("10.96.0.1:443", "node");
+
+    lab.apply_web(affinity, &[local_endpoint(B)]);
+    assert!(lab.proxy.rejected_services().borrow().is_empty());
+    lab.a.expect("10.96.0.50:80", "b");
+}
