@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures::future::BoxFuture;
 use k8s_openapi::api::core::v1::Pod;
@@ -20,6 +20,10 @@ use crate::ruleset::{PolicyChain, Ruleset, TABLE};
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Delay before retrying after a full rebuild of the table failed.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// An update that takes longer than this is followed by a pause of its own length. Ordinary ones take milliseconds.
+const SLOW_UPDATE: Duration = Duration::from_millis(250);
+/// Maximum length of that pause, during which new pods wait.
+const MAX_PAUSE: Duration = Duration::from_secs(3);
 
 /// Enforces the network policies on one node. Clones share the same state.
 ///
@@ -68,8 +72,8 @@ impl PolicyEnforcer {
         let _ = self.generation.subscribe().wait_for(|_| condition(&mut self.cluster.lock())).await;
     }
 
-    /// Returns the policies that need more rules than their namespace may have on this node. They isolate the pods that
-    /// they select, and allow nothing.
+    /// Returns the policies that need more rules or addresses than their namespace may have on this node. They isolate
+    /// the pods that they select, and allow less than they say.
     pub fn rejected_policies(&self) -> watch::Receiver<BTreeSet<ObjectKey>> {
         self.rejected.subscribe()
     }
@@ -85,6 +89,7 @@ impl PolicyEnforcer {
 
             loop {
                 let observed_generation = *generation.borrow_and_update();
+                let started = Instant::now();
                 let desired = compile(&self.cluster.lock());
                 if let Some(desired) = desired {
                     if let Err(error) = nft::apply(&desired.transaction(current.as_ref())).await {
@@ -94,11 +99,16 @@ impl PolicyEnforcer {
                         }
                         continue;
                     }
-                    self.rejected.send_if_modified(|rejected| {
-                        std::mem::replace(rejected, desired.rejected.clone()) != desired.rejected
-                    });
+                    let limited = &desired.rejected | &desired.truncated;
+                    self.rejected
+                        .send_if_modified(|rejected| std::mem::replace(rejected, limited.clone()) != limited);
                     current = Some(desired);
                     self.applied.send_replace(observed_generation);
+
+                    // A namespace that keeps changing large policies must not keep a core busy.
+                    if started.elapsed() > SLOW_UPDATE {
+                        tokio::time::sleep(started.elapsed().min(MAX_PAUSE)).await;
+                    }
                 }
 
                 loop {

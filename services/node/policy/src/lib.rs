@@ -19,4 +19,6 @@ mod enforcer;
 pub mod model;
 mod ruleset;
 
+pub use compile::compile;
 pub use enforcer::PolicyEnforcer;
+pub use ruleset::Ruleset;

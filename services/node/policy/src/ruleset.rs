@@ -48,11 +48,13 @@ impl PolicyChain {
 
 /// The content of the table. A ruleset without rules means that there is no table.
 #[derive(Debug, Default, PartialEq)]
-pub(crate) struct Ruleset {
+pub struct Ruleset {
     rules: Vec<(PolicyChain, String)>,
-    pub sets: BTreeMap<String, NftSet>,
+    pub(crate) sets: BTreeMap<String, NftSet>,
     /// The policies whose rules exceed a limit, and are left out.
     pub rejected: BTreeSet<ObjectKey>,
+    /// The policies whose sets exceed a limit, and lack the pods of some namespaces.
+    pub truncated: BTreeSet<ObjectKey>,
 }
 
 #[derive(Debug, PartialEq)]
@@ -62,7 +64,7 @@ pub(crate) struct NftSet {
 }
 
 impl Ruleset {
-    pub fn add_rule(&mut self, chain: PolicyChain, rule: impl Into<String>) {
+    pub(crate) fn add_rule(&mut self, chain: PolicyChain, rule: impl Into<String>) {
         self.rules.push((chain, rule.into()));
     }
 
@@ -109,8 +111,10 @@ impl Ruleset {
 
 fn empty_chains() -> String {
     let mut text = nft::empty_table(TABLE);
+    // The priority is before the point at which `node_network::firewall` starts to count the drops of other programs.
     for name in [PolicyChain::Prerouting, PolicyChain::Input, PolicyChain::Forward].map(PolicyChain::name) {
-        text += &format!("add chain inet {TABLE} {name} {{ type filter hook {name} priority filter; }}\n");
+        text +=
+            &format!("add chain inet {TABLE} {name} {{ type filter hook {name} priority filter - 10; }}\n");
     }
     let tiers = [TrafficPath::Ingress, TrafficPath::Egress, TrafficPath::ToNode]
         .into_iter()

@@ -3,12 +3,13 @@
 //! The kernel needs quadratic time to load many sets, and blocks the whole machine meanwhile. A policy's cost depends only
 //! on its own text, so other namespaces cannot raise it.
 //!
-//! Not here: admin policies, which only a cluster's administrators can write, and the number of addresses in sets.
+//! Not here: admin policies, which only a cluster's administrators can write, and the addresses in sets (`pod_sets`).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use k8s_openapi::api::networking::v1::{NetworkPolicyPeer, NetworkPolicySpec};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use node_network::shares::over_budget;
 
 use super::{PeersAndPorts, PolicyDirection, or_empty, policy_selects_pod, protocol};
 use crate::model::{ObjectKey, PolicyInputs};
@@ -23,35 +24,13 @@ const MAX_NODE_RULES: usize = 2000;
 const ENTRIES_PER_RULE: usize = 20;
 
 /// Returns the policies whose rules do not fit. Only those that select a pod on this node count.
-///
-/// A namespace keeps its smallest policies. If the node is full, the namespaces that use the most lose theirs first.
 pub(super) fn rejected_policies(cluster: &PolicyInputs) -> BTreeSet<ObjectKey> {
     let local_pods = cluster.local_addresses();
     let selecting = cluster.policies.items.iter().filter(|((namespace, _), spec)| {
         local_pods.values().any(|pod| policy_selects_pod(namespace, spec, pod))
     });
-    let mut by_cost: Vec<_> = selecting.map(|(key, spec)| (policy_cost(spec), key)).collect();
-    by_cost.sort();
-
-    let mut namespace_totals = BTreeMap::<&str, usize>::new();
-    let mut by_share = Vec::new();
-    for (cost, key) in by_cost {
-        let total = namespace_totals.entry(&key.0).or_default();
-        *total += cost;
-        by_share.push((*total, cost, key));
-    }
-    by_share.sort();
-
-    let mut node_total = 0;
-    let mut rejected = BTreeSet::new();
-    for (namespace_total, cost, key) in by_share {
-        if namespace_total <= MAX_NAMESPACE_RULES && node_total + cost <= MAX_NODE_RULES {
-            node_total += cost;
-        } else {
-            rejected.insert(key.clone());
-        }
-    }
-    rejected
+    let costs = selecting.map(|(key, spec)| (&key.0, policy_cost(spec), key));
+    over_budget(costs, MAX_NAMESPACE_RULES, MAX_NODE_RULES).into_iter().cloned().collect()
 }
 
 fn policy_cost(spec: &NetworkPolicySpec) -> usize {
@@ -80,11 +59,13 @@ fn rule_cost((peers, ports): PeersAndPorts<'_>) -> usize {
 
 #[cfg(test)]
 mod tests {
+    use std::net::Ipv4Addr;
+
     use serde_json::{Value, from_value, json};
 
     use super::*;
     use crate::compile::compile;
-    use crate::model::{LocalPod, PodIdentity};
+    use crate::model::{LocalPod, PodGroup, PodIdentity};
 
     /// Returns a cluster with these policies, by `NAMESPACE/NAME`, and a local pod for each.
     fn cluster(policies: impl IntoIterator<Item = (String, Value)>) -> PolicyInputs {
@@ -132,6 +113,33 @@ mod tests {
                 assert!(ruleset.sets.len() <= rules + 5, "{count} {shape}");
             }
         }
+    }
+
+    #[test]
+    fn a_neighbor_with_many_pods_loses_only_its_own_addresses() {
+        let from_everywhere = |n| {
+            let other =
+                json!({"matchExpressions": [{"key": format!("absent-{n}"), "operator": "DoesNotExist"}]});
+            json!({"from": [{"namespaceSelector": other}]})
+        };
+        let mut cluster = cluster([
+            ("red/a".to_owned(), repeat(30, from_everywhere)),
+            ("blue/a".to_owned(), json!([from_everywhere(99)])),
+        ]);
+        for (namespace, first, count) in [("crowd", 0x0af5_0000, 10_000), ("modest", 0x0af6_0000, 10)] {
+            let identity = PodIdentity { namespace: namespace.to_owned(), ..PodIdentity::default() };
+            let addresses = (first..first + count).map(|bits| Ipv4Addr::from_bits(bits).into()).collect();
+            cluster.groups.set((String::new(), namespace.to_owned()), Some(PodGroup { identity, addresses }));
+            cluster.namespaces.set((String::new(), namespace.to_owned()), Some(Default::default()));
+        }
+
+        let ruleset = compile(&cluster).unwrap();
+        let peer_sets = ruleset.sets.iter().filter(|(name, _)| name.starts_with("peers"));
+        let mut sizes: Vec<_> = peer_sets.map(|(_, set)| set.elements.len()).collect();
+        sizes.sort_unstable();
+        assert_eq!(sizes, [vec![10; 11], vec![10_010; 20]].concat());
+        assert!(ruleset.rejected.is_empty());
+        assert_eq!(ruleset.truncated, [("red".to_owned(), "a".to_owned())].into());
     }
 
     #[test]

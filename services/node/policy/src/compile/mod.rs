@@ -6,9 +6,10 @@
 //! last rule drops.
 //!
 //! The rules depend only on the policies. The pods that they match are kept in sets, so adding or removing a
-//! pod changes only set elements. `budget` limits the rules.
+//! pod changes only set elements. `budget` limits the rules, and `pod_sets` the elements.
 
 mod budget;
+mod pod_sets;
 mod tiers;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -20,11 +21,12 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use node_network::{IpFamily, Subnet, nft};
 
+use self::pod_sets::{PodSet, PodSetMembers};
 use crate::model::{Labels, NodeLocalService, ObjectKey, PodIdentity, PolicyInputs};
 use crate::ruleset::{NftSet, PolicyChain, Ruleset, TrafficPath};
 
 /// Returns the ruleset for `cluster`, or `None` if the required watches are not synced yet.
-pub(crate) fn compile(cluster: &PolicyInputs) -> Option<Ruleset> {
+pub fn compile(cluster: &PolicyInputs) -> Option<Ruleset> {
     let mut ruleset = Ruleset::default();
     // Wait for `groups` too: the control plane reports the installed admin policy kinds through the same
     // watch.
@@ -131,8 +133,10 @@ struct RuleCompiler<'a> {
     local_pods: BTreeMap<IpAddr, &'a PodIdentity>,
     /// The pods of all nodes, by namespace.
     pods_by_namespace: BTreeMap<&'a str, Vec<(&'a PodIdentity, Vec<IpAddr>)>>,
-    /// Maps a description of a set's content to its name, because many policies have the same peers.
+    /// Maps a description of a set's content to its name, because many admin policies have the same peers.
     shared_sets: HashMap<String, String>,
+    /// The sets of peers and of named ports, by such a description.
+    pod_sets: BTreeMap<String, PodSet>,
     ruleset: &'a mut Ruleset,
 }
 
@@ -167,6 +171,7 @@ impl<'a> RuleCompiler<'a> {
             local_pods: local,
             pods_by_namespace,
             shared_sets: HashMap::new(),
+            pod_sets: BTreeMap::new(),
             ruleset,
         }
     }
@@ -210,6 +215,7 @@ impl<'a> RuleCompiler<'a> {
 
         self.compile_direction(PolicyDirection::Egress);
         self.compile_direction(PolicyDirection::Ingress);
+        self.fill_pod_sets();
     }
 
     fn compile_direction(&mut self, direction: PolicyDirection) {
@@ -227,8 +233,8 @@ impl<'a> RuleCompiler<'a> {
             let selected = self.add_set("selected", None, selected);
             let comment = comment(&format!("{namespace}/{name}"));
             for (peers, ports) in rules {
-                let peers = self.merged_peer_matches(namespace, peers, peer_field);
-                let ports = self.port_matches(ports);
+                let peers = self.merged_peer_matches(key, peers, peer_field);
+                let ports = self.port_matches(ports, Some(key));
                 for (peer, port) in peers.iter().flat_map(|peer| ports.iter().map(move |port| (peer, port))) {
                     self.ruleset.add_rule(
                         chain,
@@ -262,11 +268,11 @@ impl<'a> RuleCompiler<'a> {
             .map(|rules| if self.ruleset.rejected.contains(key) { Vec::new() } else { rules })
     }
 
-    /// Returns alternative match expressions for the `peers` of a policy in `namespace`: one for all selectors, one for
-    /// all blocks without exceptions, and one for each other block.
+    /// Returns alternative match expressions for the `peers` of `policy`: one for all selectors, one for all
+    /// blocks without exceptions, and one for each other block.
     fn merged_peer_matches(
         &mut self,
-        namespace: &str,
+        policy: &ObjectKey,
         peers: &[NetworkPolicyPeer],
         address_field: &str,
     ) -> Vec<String> {
@@ -286,34 +292,20 @@ impl<'a> RuleCompiler<'a> {
         }
         expressions.extend(nft::list(Subnet::outermost(whole_blocks)).map(|list| format!("{field} {list}")));
 
-        let selectors: Vec<_> = peers.iter().filter(|peer| peer.ip_block.is_none()).collect();
+        let selectors: Vec<_> = peers.iter().filter(|peer| peer.ip_block.is_none()).cloned().collect();
         if !selectors.is_empty() {
             let is_namespaced = selectors.iter().any(|peer| peer.namespace_selector.is_none());
-            let description = format!("{selectors:?} {:?}", is_namespaced.then_some(namespace));
-            let set = self
-                .shared_set(description, "peers", None, |this| this.peer_addresses(namespace, &selectors));
+            let namespace = if is_namespaced { policy.0.clone() } else { String::new() };
+            let set = self.pod_set(PodSetMembers::Peers { namespace, selectors }, Some(policy));
             expressions.push(format!("{field} {set}"));
         }
         expressions
     }
 
-    /// Returns the addresses of the pods that any of the `selectors` of a policy in `namespace` selects.
-    fn peer_addresses(&self, namespace: &str, selectors: &[&NetworkPolicyPeer]) -> BTreeSet<String> {
-        let mut addresses = BTreeSet::new();
-        for (candidate, pods) in &self.pods_by_namespace {
-            let peers: Vec<_> =
-                selectors.iter().filter(|peer| self.selects_namespace(namespace, peer, candidate)).collect();
-            let selected = pods.iter().filter(|(pod, _)| {
-                peers.iter().any(|peer| selector_matches(peer.pod_selector.as_ref(), &pod.labels))
-            });
-            addresses.extend(address_strings(selected.flat_map(|(_, addresses)| addresses)));
-        }
-        addresses
-    }
-
     /// Returns alternative match expressions for `ports`: per protocol, one for all named ports and one for
     /// all numbered ports. Each becomes one rule per peer, so the policy must not control their number.
-    fn port_matches(&mut self, ports: &[NetworkPolicyPort]) -> Vec<String> {
+    /// `policy` is `None` for an admin policy.
+    fn port_matches(&mut self, ports: &[NetworkPolicyPort], policy: Option<&ObjectKey>) -> Vec<String> {
         if ports.is_empty() {
             return vec![String::new()];
         }
@@ -331,16 +323,9 @@ impl<'a> RuleCompiler<'a> {
         let mut expressions = Vec::new();
         for (protocol, names) in named {
             // A named port resolves according to the destination pod.
+            let names = names.into_iter().cloned().collect();
             let set =
-                self.shared_set(format!("{protocol} {names:?}"), "ports", Some("inet_service"), |this| {
-                    let mut elements = BTreeSet::new();
-                    for (pod, addresses) in this.pods_by_namespace.values().flatten() {
-                        for number in names.iter().flat_map(|name| pod.ports_named(name, protocol)) {
-                            elements.extend(addresses.iter().map(|address| format!("{address} . {number}")));
-                        }
-                    }
-                    elements
-                });
+                self.pod_set(PodSetMembers::NamedPorts { protocol: protocol.to_owned(), names }, policy);
             expressions.push(format!("{} daddr . {} dport {set}", self.ip, protocol.to_lowercase()));
         }
 
@@ -402,13 +387,12 @@ impl<'a> RuleCompiler<'a> {
         &mut self,
         description: String,
         role: &str,
-        second_type: Option<&str>,
         elements: impl FnOnce(&Self) -> BTreeSet<String>,
     ) -> String {
         if let Some(set) = self.shared_sets.get(&description) {
             return set.clone();
         }
-        let set = self.add_set(role, second_type, elements(self));
+        let set = self.add_set(role, None, elements(self));
         self.shared_sets.insert(description, set.clone());
         set
     }

@@ -81,7 +81,7 @@ impl RuleCompiler<'_> {
                 };
 
                 let peers = self.peer_matches(rule, path);
-                let ports = self.port_matches(&rule.ports);
+                let ports = self.port_matches(&rule.ports, None);
                 for (peer, port) in peers.iter().flat_map(|peer| ports.iter().map(move |port| (peer, port))) {
                     self.ruleset.add_rule(
                         chain,
@@ -103,7 +103,7 @@ impl RuleCompiler<'_> {
 
         let mut expressions = Vec::from_iter(list(&rule.networks));
         if !rule.nodes.is_empty() {
-            expressions.push(self.shared_set(format!("nodes {:?}", rule.nodes), "nodes", None, |this| {
+            expressions.push(self.shared_set(format!("nodes {:?}", rule.nodes), "nodes", |this| {
                 this.node_addresses(|node| {
                     rule.nodes.iter().any(|one| selector_matches(Some(one), &node.labels))
                 })
@@ -111,7 +111,7 @@ impl RuleCompiler<'_> {
         }
 
         if !rule.pods.is_empty() && path != TrafficPath::ToNode {
-            expressions.push(self.shared_set(format!("pods {:?}", rule.pods), "peers", None, |this| {
+            expressions.push(self.shared_set(format!("pods {:?}", rule.pods), "peers", |this| {
                 this.pod_addresses(|pod| rule.pods.iter().any(|peer| this.selects_pod(peer, pod)))
             }));
             // A pod on another node can start before this node learns its identity. It may be a denied peer,
@@ -119,7 +119,7 @@ impl RuleCompiler<'_> {
             if let Some(ranges) =
                 list(&self.cluster.cluster_cidrs).filter(|_| rule.action == RuleAction::Deny)
             {
-                let known_peers = self.shared_set("known peers".to_owned(), "peers", None, |this| {
+                let known_peers = self.shared_set("known peers".to_owned(), "peers", |this| {
                     &this.pod_addresses(|pod| this.cluster.has_namespace(&pod.namespace))
                         | &this.node_addresses(|_| true)
                 });
