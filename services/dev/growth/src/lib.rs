@@ -6,15 +6,16 @@
 //! Start with [`search`], which combines them. `CONTRIBUTING.md` has the commands.
 //!
 //! [`fan_out`] also varies the number of other objects. [`allocations`] uses the same control plane to count the
-//! allocations of ordinary requests.
+//! allocations of ordinary requests. [`node`] gives the same inputs to the planners of a node.
 //!
-//! Not here: the cloud controllers and the node's components.
+//! Not here: the cloud controllers and the kubelet, whose products of a pod's fields have budgets.
 
 pub mod allocations;
 pub mod cases;
 pub mod cluster;
 pub mod fan_out;
 pub mod measure;
+pub mod node;
 pub mod operations;
 pub mod products;
 

@@ -10,7 +10,7 @@ use dev_growth::cluster::TestCluster;
 use dev_growth::fan_out::{self, FanOutSearch, Product, Scale, Work};
 use dev_growth::measure::{Cost, MAX_INPUT_BYTES, Metric, find_growth};
 use dev_growth::operations::{self, Operation};
-use dev_growth::{allocations, products, search};
+use dev_growth::{allocations, node, products, search};
 
 /// Input sizes of the default run, in bytes. A suspect is measured again at four times the larger size.
 const DEFAULT_SIZES: [usize; 2] = [4 << 10, 32 << 10];
@@ -128,6 +128,25 @@ fn seeds_and_operations_are_accepted() {
 fn products_of_two_inputs_cost_no_more_than_their_sum() {
     let cases: Vec<_> = products::cases().into_iter().map(|case| (case, Vec::new())).collect();
     assert_linear(&cases, &DEFAULT_SIZES);
+}
+
+#[test]
+#[ignore = "slow; run `cargo xtask test --long`"]
+fn planners_of_a_node_have_linear_cost() {
+    let generated = cases::generate();
+    let cases: Vec<_> = generated
+        .collections
+        .iter()
+        .chain(&generated.strings)
+        .filter(|case| node::is_planned(case))
+        .collect();
+    assert!(cases.len() > 50, "only {} cases", cases.len());
+    let findings = cases.iter().flat_map(|case| {
+        let findings = node::search(case, &[32 << 10, 128 << 10]);
+        findings.into_iter().map(|finding| format!("{finding}  {}", case.name))
+    });
+    let findings: Vec<String> = findings.collect();
+    assert!(findings.is_empty(), "\n{}", findings.join("\n"));
 }
 
 /// Each case of a fixed sample is created and then gets one more operation.
