@@ -1,5 +1,6 @@
 //! Keeps pods from the cloud's metadata service, which serves the user data with the machine's join token.
 
+/// The node agent loads this file again if its table `cloud-metadata` loses the chain `forward`.
 const RULES_FILE: &str = "/etc/roadstead-metadata.nft";
 const DROP_IN_DIRECTORY: &str = "/etc/systemd/system/roadstead-node.service.d";
 

@@ -22,6 +22,10 @@ pub(crate) const CNI_VERSION: &str = "0.4.0";
 
 const PLUGINS: [&str; 5] = ["ptp", "host-local", "portmap", "bandwidth", "loopback"];
 
+/// The plug-ins' directories in the packages of Debian, Fedora and upstream. The last can also have our scripts that run
+/// the plug-ins of another.
+const PLUGIN_DIRS: [&str; 3] = ["usr/lib/cni", "usr/libexec/cni", "opt/cni/bin"];
+
 #[derive(Debug, thiserror::Error)]
 pub enum CniError {
     #[error("CNI plug-in {plugin} is missing in {}: `apt-get install containernetworking-plugins`", dir.display())]
@@ -47,6 +51,12 @@ pub struct CniConfig {
     /// The node's `spec.podCIDRs`: at most one per IP family.
     pub pod_cidrs: Vec<Subnet>,
     pub mtu: u32,
+}
+
+/// Returns the first of the usual directories below `root` that has all required plug-ins, or else Debian's.
+pub fn find_plugins(root: &Path) -> PathBuf {
+    let mut dirs = PLUGIN_DIRS.iter().map(|dir| root.join(dir));
+    dirs.find(|dir| check_plugins(dir).is_ok()).unwrap_or_else(|| root.join(PLUGIN_DIRS[0]))
 }
 
 /// Checks that all required plug-ins are installed in `bin_dir`.
@@ -189,6 +199,17 @@ fn render(config: &CniConfig) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn plugins_are_found_wherever_packages_put_them() {
+        let root = tempfile::tempdir().unwrap();
+        assert_eq!(find_plugins(root.path()), root.path().join("usr/lib/cni"));
+        for dir in ["opt/cni/bin", "usr/libexec/cni"].map(|dir| root.path().join(dir)) {
+            std::fs::create_dir_all(&dir).unwrap();
+            PLUGINS.iter().for_each(|plugin| std::fs::write(dir.join(plugin), "").unwrap());
+            assert_eq!(find_plugins(root.path()), dir);
+        }
+    }
 
     #[test]
     fn reports_invalid_configuration_file() {

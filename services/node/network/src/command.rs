@@ -91,6 +91,7 @@ fn package_of(program: &str) -> &'static str {
     match program {
         "ip" | "bridge" => "iproute2",
         "nft" => "nftables",
+        _ if program.contains("tables-") => "iptables",
         _ => "util-linux",
     }
 }

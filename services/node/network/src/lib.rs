@@ -3,7 +3,7 @@
 //! [`host`] is for a machine that runs several nodes (`roadstead up`). It creates a bridge and one network
 //! namespace per node, and [`isolation`] separates their clusters. [`launch`] builds the command that starts
 //! a node's process in its namespace, and [`node`] holds the first setup steps of that process. [`cni`]
-//! configures the plug-ins that connect pods.
+//! configures the plug-ins that connect pods, and [`firewall`] lets them through the machine's own rules.
 //! The resources of local nodes have a [`RunId`] in their names, so two runs on one machine never interfere,
 //! and the next start can clean up after a killed run.
 //!
@@ -17,6 +17,7 @@
 pub mod cgroups;
 pub mod cni;
 mod command;
+pub mod firewall;
 pub mod host;
 pub mod host_ports;
 pub mod isolation;

@@ -16,6 +16,7 @@ pub const KUBELET_DIR: &str = "/var/lib/kubelet";
 pub const LOGS_DIR: &str = "/var/log";
 pub const CNI_CONF_DIR: &str = "/etc/cni/net.d";
 pub const CNI_BIN_DIR: &str = "/opt/cni/bin";
+pub const REGISTRIES_DIR: &str = "/etc/containerd/certs.d";
 pub const CONTAINERD_SOCKET: &str = "/run/containerd/containerd.sock";
 
 /// The start of the scripts that [`add_plugins`] writes.

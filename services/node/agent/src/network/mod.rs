@@ -2,14 +2,17 @@
 //!
 //! `services` updates the proxy, `policies` updates the policy enforcer, and `nodes` maintains the routes to other
 //! nodes' pods. Rules and routes stay in place for running pods when the agent stops, until [`clean_up`] removes them.
-//! `settings` tells which components the cluster has replaced with its own.
+//! `settings` tells which components the cluster has replaced with its own. `firewall` deals with the machine's own
+//! rules, and `rejections` reports the objects that exceed a limit.
 
 pub mod addresses;
 mod admin_policies;
 pub mod dual_stack;
+mod firewall;
 mod keys;
 mod nodes;
 mod policies;
+mod rejections;
 mod services;
 pub mod settings;
 
@@ -105,7 +108,16 @@ pub async fn start(
     tasks.spawn(services::watch_services(network.clone()));
     tasks.spawn(services::watch_slices(network.clone()));
     tasks.spawn(restore_host_ports(config.cni_bin_dir.clone()));
-    nodes::start(&network, address, underlay, tasks);
+    tasks.spawn(rejections::report(
+        network.clone(),
+        &rejections::SERVICES,
+        network.proxy.rejected_services(),
+    ));
+    let nodes = nodes::start(&network, address, underlay, tasks);
+    tasks.spawn(firewall::keep_open(network.clone(), api_listener, dns_listener, nodes));
+    if !config.own_namespaces {
+        tasks.spawn(firewall::keep_metadata_blocked());
+    }
     Ok(network)
 }
 
@@ -142,6 +154,7 @@ pub async fn clean_up() -> Result<(), CommandError> {
         .await
         .and(Underlay::remove().await)
         .and(PolicyEnforcer::remove().await)
+        .and(node_network::firewall::remove().await)
 }
 
 /// Removes a part of the built-in pod network, with retries, and returns when the cluster uses that network
@@ -193,6 +206,7 @@ fn start_service_proxy(
     let set_scope = move |custom: CustomComponents| {
         let services = local_services(&config, custom, api_listener, dns_listener);
         scoped.set_scope(services, custom.service_proxy || !config.network.services);
+        scoped.set_dns_listener((!custom.dns).then_some(dns_listener));
     };
 
     let mut custom = settings.custom();

@@ -40,11 +40,12 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The Node data that the network needs. Heartbeats do not change it.
 #[derive(Clone, Default)]
-struct NodesState {
+pub struct NodesState {
     synced: bool,
     pod_cidrs: Vec<Subnet>,
     condition: Option<NodeCondition>,
     encryption_condition: Option<NodeCondition>,
+    pub firewall_condition: Option<NodeCondition>,
     /// This node as its peers see it.
     published: PeerNode,
     peers: Peers,
@@ -55,14 +56,21 @@ pub async fn new_underlay(config: &NodeConfig, address: IpAddr) -> Result<Underl
     Ok(underlay.with_ipv6(config.cluster.ipv6))
 }
 
-/// Starts the tasks for the node at `address`. `underlay` is `None` if the pod network is custom.
-pub fn start(network: &NetworkComponents, address: IpAddr, underlay: Option<Underlay>, tasks: &TaskGroup) {
+/// Starts the tasks for the node at `address`. `underlay` is `None` if the pod network is custom. Returns the state
+/// that they follow.
+pub fn start(
+    network: &NetworkComponents,
+    address: IpAddr,
+    underlay: Option<Underlay>,
+    tasks: &TaskGroup,
+) -> watch::Receiver<NodesState> {
     let (sender, nodes) = watch::channel(NodesState::default());
-    tasks.spawn(run_unless_replaced(network.clone(), address, underlay, nodes));
+    tasks.spawn(run_unless_replaced(network.clone(), address, underlay, nodes.clone()));
     let network = network.clone();
     tasks.spawn(run_watch::<Node>(network.watch_clients.apis(Api::all), None, move |event| {
         sender.send_if_modified(|nodes| nodes.apply_event(event, &network) && nodes.synced);
     }));
+    nodes
 }
 
 impl NodesState {
@@ -80,6 +88,7 @@ impl NodesState {
 
                 self.condition = condition(node, CONDITION).cloned();
                 self.encryption_condition = condition(node, ENCRYPTION_CONDITION).cloned();
+                self.firewall_condition = condition(node, super::firewall::CONDITION).cloned();
                 let previous = std::mem::replace(&mut self.published, peer_from_node(node));
                 // A Node that has registered again lacks its keys.
                 let has_lost_keys = previous.relay_key.is_some() && self.published.relay_key.is_none();
@@ -296,7 +305,7 @@ async fn report_condition(network: &NetworkComponents, underlay: &Underlay, curr
 }
 
 /// Writes a condition of this Node, unless `current` has the same message.
-async fn write_condition(
+pub async fn write_condition(
     network: &NetworkComponents,
     kind: &str,
     (status, reason, message): (&str, &str, &str),

@@ -2,33 +2,26 @@
 //!
 //! A custom pod network enforces policies itself. Our rules depend on our addresses and links, and are removed.
 
-use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use base_clock::SystemClock;
 use base_net::tasks::TaskGroup;
 use futures::FutureExt;
-use k8s_openapi::api::core::v1::{ContainerPort, Event, EventSource, Namespace, ObjectReference, Pod};
+use k8s_openapi::api::core::v1::{ContainerPort, Namespace, Pod};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use kube::api::{ObjectMeta, PostParams};
 use kube::{Api, ResourceExt};
 use node_client::watch::{ObjectEvent, run_watch};
 use node_kubelet::PodAddressHook;
 use node_policy::PolicyEnforcer;
 use node_policy::model::{LocalPod, NodeLocalService, PodGroup, PodIdentity, PolicyInputs, WatchedObjects};
-use tracing::warn;
 
 use super::settings::NetworkSettings;
-use super::{NetworkComponents, admin_policies, remove_built_in};
+use super::{NetworkComponents, admin_policies, rejections, remove_built_in};
 
 /// Maximum time a new pod waits for its policies before the kubelet reports an error and retries.
 const POLICY_APPLY_TIMEOUT: Duration = Duration::from_secs(20);
-/// Minimum interval between the Events about rejected policies, so that a changing policy cannot cause a flood.
-const MIN_EVENT_INTERVAL: Duration = Duration::from_secs(5);
 
 pub fn start(
     network: &NetworkComponents,
@@ -53,7 +46,7 @@ pub fn start(
 
     admin_policies::start(network, tasks);
     tasks.spawn(watch_pods_and_namespaces(network.clone()));
-    tasks.spawn(report_rejected_policies(network.clone()));
+    tasks.spawn(rejections::report(network.clone(), &rejections::POLICIES, enforcer.rejected_policies()));
     tasks.spawn(async move {
         let policies = run_watch::<NetworkPolicy>(watch_clients.apis(Api::all), None, |event| {
             enforcer.update(|inputs| {
@@ -74,64 +67,6 @@ async fn enforce_unless_replaced(enforcer: &PolicyEnforcer, settings: &NetworkSe
             () = enforcer.run() => {}
         }
         remove_built_in(settings, "NetworkPolicy rules", PolicyEnforcer::remove).await;
-    }
-}
-
-/// Records an Event in each namespace whose rejected policies have changed.
-async fn report_rejected_policies(
-    NetworkComponents { config, watch_clients, enforcer, .. }: NetworkComponents,
-) {
-    let mut rejected = enforcer.rejected_policies();
-    let mut reported = BTreeMap::new();
-    while rejected.changed().await.is_ok() {
-        let mut by_namespace = BTreeMap::<String, Vec<String>>::new();
-        for (namespace, name) in rejected.borrow_and_update().iter() {
-            by_namespace.entry(namespace.clone()).or_default().push(name.clone());
-        }
-
-        for (namespace, names) in &by_namespace {
-            if reported.get(namespace) == Some(names) {
-                continue;
-            }
-            let event = rejection_event(&config.name, namespace, names);
-            let events = Api::<Event>::namespaced(watch_clients.as_node.clone(), namespace);
-            if let Err(error) = events.create(&PostParams::default(), &event).await {
-                warn!(namespace, error = %base_error::chain(&error), "failed to report rejected NetworkPolicies");
-            }
-        }
-
-        reported = by_namespace;
-        tokio::time::sleep(MIN_EVENT_INTERVAL).await;
-    }
-}
-
-/// Returns an Event about the first of the rejected policies `names`.
-fn rejection_event(node: &str, namespace: &str, names: &[String]) -> Event {
-    let now = Some(Time(SystemClock::shared().now()));
-    Event {
-        metadata: ObjectMeta { generate_name: Some("network-policy-".to_owned()), ..ObjectMeta::default() },
-        involved_object: ObjectReference {
-            api_version: Some("networking.k8s.io/v1".to_owned()),
-            kind: Some("NetworkPolicy".to_owned()),
-            namespace: Some(namespace.to_owned()),
-            name: names.first().cloned(),
-            ..ObjectReference::default()
-        },
-        type_: Some("Warning".to_owned()),
-        reason: Some("PolicyTooLarge".to_owned()),
-        message: Some(format!(
-            "The namespace's NetworkPolicies need more rules than it may have on node {node}. The largest of them \
-             ({} in all) isolate their pods there, and allow nothing. Merge or remove some rules.",
-            names.len()
-        )),
-        source: Some(EventSource {
-            component: Some("network-policy".to_owned()),
-            host: Some(node.to_owned()),
-        }),
-        count: Some(1),
-        first_timestamp: now.clone(),
-        last_timestamp: now,
-        ..Event::default()
     }
 }
 

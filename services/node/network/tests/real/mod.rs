@@ -1,5 +1,6 @@
 //! Tests against the real kernel.
 
+mod firewall;
 mod isolation;
 
 use std::process::Stdio;
