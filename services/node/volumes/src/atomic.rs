@@ -20,7 +20,7 @@ const DATA_TMP: &str = "..data_tmp";
 
 /// Maximum number of components in a file's path. Creating, counting and removing the directories needs a stack frame
 /// and a file descriptor for each.
-const MAX_PATH_DEPTH: usize = 64;
+pub const MAX_PATH_DEPTH: usize = 64;
 
 /// The content, mode and owner of one file.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -72,7 +72,7 @@ pub fn write(dir: &Path, files: &FileProjections, gid: Option<u32>, now: Timesta
 }
 
 /// Requires a relative path without `..` components. Names that start with `..` are reserved for this module.
-fn check_path(path: &str) -> io::Result<()> {
+pub fn check_path(path: &str) -> io::Result<()> {
     if Path::new(path).components().count() > MAX_PATH_DEPTH {
         return Err(io::Error::other(format!(
             "a file's path in a volume has over {MAX_PATH_DEPTH} components"

@@ -9,6 +9,7 @@ use k8s_openapi::api::core::v1::{
 };
 
 use crate::atomic::{FileProjection, FileProjections};
+use crate::budget::ByteBudget;
 use crate::downward;
 use crate::sources::{PodCredential, TokenParams, VolumeSources};
 
@@ -20,13 +21,36 @@ const TOKEN_LIFETIME_MIN_S: i64 = 600;
 /// File mode used when the volume specifies none.
 const DEFAULT_MODE: i32 = 0o644;
 
+/// Maximum size of one volume's files. It leaves room for dozens of ConfigMaps of the largest size.
+const VOLUME_LIMIT_MIB: usize = 64;
+
+/// The files of a volume that have been collected so far.
+struct VolumeFiles {
+    by_path: FileProjections,
+    budget: ByteBudget,
+}
+
+impl VolumeFiles {
+    fn add(&mut self, path: String, file: FileProjection) -> Result<(), String> {
+        self.budget.spend(stored_bytes(&path, &file))?;
+        self.by_path.insert(path, file);
+        Ok(())
+    }
+}
+
+/// Estimates the space of a file: its data, and a block for itself and each of its directories.
+pub(crate) fn stored_bytes(path: &str, file: &FileProjection) -> usize {
+    file.data.len() + 4096 * path.split('/').count()
+}
+
 /// Returns the files of a volume, or `None` if this kind of volume has no content from the API.
 pub(crate) async fn volume_files(
     pod: &Pod,
     volume: &Volume,
     sources: &dyn VolumeSources,
 ) -> Result<Option<FileProjections>, String> {
-    let mut files = FileProjections::new();
+    let budget = ByteBudget::new("the volume's files", VOLUME_LIMIT_MIB);
+    let mut files = VolumeFiles { by_path: FileProjections::new(), budget };
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
 
     if let Some(source) = &volume.config_map {
@@ -52,11 +76,11 @@ pub(crate) async fn volume_files(
     } else {
         return Ok(None);
     }
-    Ok(Some(files))
+    Ok(Some(files.by_path))
 }
 
 async fn add_projection(
-    files: &mut FileProjections,
+    files: &mut VolumeFiles,
     pod: &Pod,
     id: &str,
     projection: &VolumeProjection,
@@ -78,8 +102,7 @@ async fn add_projection(
         add_token(files, pod, source, mode, sources).await
     } else if let Some(source) = &projection.cluster_trust_bundle {
         let anchors = sources.trust_anchors(source).await?;
-        files.insert(source.path.clone(), private_file(pod, anchors, mode));
-        Ok(())
+        files.add(source.path.clone(), private_file(pod, anchors, mode))
     } else if let Some(source) = &projection.pod_certificate {
         let PodCredential { key, chain } = sources.pod_credential(pod, id, source).await?;
         for (path, content) in [
@@ -87,7 +110,9 @@ async fn add_projection(
             (&source.key_path, key),
             (&source.certificate_chain_path, chain),
         ] {
-            files.extend(path.clone().map(|path| (path, private_file(pod, content, mode))));
+            if let Some(path) = path {
+                files.add(path.clone(), private_file(pod, content, mode))?;
+            }
         }
         Ok(())
     } else {
@@ -96,7 +121,7 @@ async fn add_projection(
 }
 
 async fn add_token(
-    files: &mut FileProjections,
+    files: &mut VolumeFiles,
     pod: &Pod,
     source: &ServiceAccountTokenProjection,
     mode: i32,
@@ -114,8 +139,7 @@ async fn add_token(
         lifetime_s: source.expiration_seconds.unwrap_or(TOKEN_LIFETIME_S).max(TOKEN_LIFETIME_MIN_S),
     };
     let token = sources.token(&request).await?;
-    files.insert(source.path.clone(), private_file(pod, token.token, mode));
-    Ok(())
+    files.add(source.path.clone(), private_file(pod, token.token, mode))
 }
 
 /// Restricts a file to the pod's user or group if one is known. Otherwise every user in the pod must be able to
@@ -191,7 +215,7 @@ fn secret_values(secret: Secret) -> BTreeMap<String, Vec<u8>> {
 
 /// Adds a file for every key, or only for the keys in `items`, at the paths given there.
 fn add_keys(
-    files: &mut FileProjections,
+    files: &mut VolumeFiles,
     values: SourceData,
     items: Option<&[KeyToPath]>,
     mode: i32,
@@ -200,15 +224,14 @@ fn add_keys(
 ) -> Result<(), String> {
     let Some(values) = values else { return Ok(()) };
     let Some(items) = items.filter(|items| !items.is_empty()) else {
-        let to_file = |(key, data)| (key, FileProjection { data, mode: mode_bits(mode), uid: None });
-        files.extend(values.into_iter().map(to_file));
-        return Ok(());
+        let to_file = |data| FileProjection { data, mode: mode_bits(mode), uid: None };
+        return values.into_iter().try_for_each(|(key, data)| files.add(key, to_file(data)));
     };
     for item in items {
         match values.get(&item.key) {
             Some(data) => {
                 let mode = mode_bits(item.mode.unwrap_or(mode));
-                files.insert(item.path.clone(), FileProjection { data: data.clone(), mode, uid: None });
+                files.add(item.path.clone(), FileProjection { data: data.clone(), mode, uid: None })?;
             }
             None if optional => {}
             None => return Err(format!("{missing_key_message}: {}", item.key)),
@@ -218,7 +241,7 @@ fn add_keys(
 }
 
 fn add_downward_api_items(
-    files: &mut FileProjections,
+    files: &mut VolumeFiles,
     pod: &Pod,
     items: &[DownwardAPIVolumeFile],
     mode: i32,
@@ -231,7 +254,7 @@ fn add_downward_api_items(
             (None, None) => return Err(format!("{}: neither fieldRef nor resourceFieldRef", item.path)),
         };
         let mode = mode_bits(item.mode.unwrap_or(mode));
-        files.insert(item.path.clone(), FileProjection { data: data.into_bytes(), mode, uid: None });
+        files.add(item.path.clone(), FileProjection { data: data.into_bytes(), mode, uid: None })?;
     }
     Ok(())
 }

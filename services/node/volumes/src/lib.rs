@@ -11,6 +11,7 @@
 //! drivers instead.
 
 mod atomic;
+mod budget;
 mod claims;
 mod command;
 mod content;
@@ -40,6 +41,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
 
+pub use budget::ByteBudget;
 pub use claims::BoundClaim;
 pub use mounted::{MountRequest, PodVolumes, ReadyVolume, VolumeKind};
 pub use sources::{
@@ -106,6 +108,7 @@ pub struct VolumeManager {
     drivers: Option<Arc<dyn CsiMounter>>,
     /// Volumes that are set up, by pod UID.
     by_pod: Arc<Mutex<HashMap<String, PodVolumes>>>,
+    ledger: Arc<budget::VolumeLedger>,
 }
 
 impl VolumeManager {
@@ -119,6 +122,7 @@ impl VolumeManager {
             backing_pods: None,
             drivers: None,
             by_pod: Arc::default(),
+            ledger: Arc::default(),
         }
     }
 
@@ -167,8 +171,14 @@ impl VolumeManager {
             let mut errors = Vec::new();
             let volumes = pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
             let uses = pod.spec.as_ref().map(set_up::volume_uses).unwrap_or_default();
+            if let Some(first) = volumes.first() {
+                let mounts = uses.values().map(set_up::VolumeUse::mounts).sum();
+                self.ledger.charge_mounts(pod, mounts).map_err(|reason| {
+                    VolumeErrors(vec![VolumeError::Source { volume: first.name.clone(), reason }])
+                })?;
+            }
             for volume in volumes {
-                let Some(&usage) = uses.get(volume.name.as_str()).filter(|_| volume.image.is_none()) else {
+                let Some(usage) = uses.get(volume.name.as_str()).filter(|_| volume.image.is_none()) else {
                     continue;
                 };
                 let set_up_step =
@@ -199,7 +209,7 @@ impl VolumeManager {
             let volumes = pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
             let mut errors = Vec::new();
             for volume in volumes {
-                let usage = set_up::VolumeUse::default();
+                let usage = &set_up::VolumeUse::default();
                 let step = set_up::VolumeSetUp { volumes: self, pod_dir: &dir, pod, volume, usage, sources };
                 errors.extend(step.refresh_content(now).await.err());
             }
@@ -232,6 +242,7 @@ impl VolumeManager {
     pub fn tear_down(&self, uid: &str) -> io::Result<()> {
         let dir = self.pods.join(validate_segment(uid)?);
         self.by_pod.lock().remove(uid);
+        self.ledger.release(uid);
         unmount_volumes(&dir)?;
         self.backing_pod_dir(uid).map_or(Ok(()), |backing| unmount_volumes(&backing))?;
 

@@ -1,6 +1,6 @@
 //! Sets up one volume of a pod, by its kind.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs::{self, Permissions};
 use std::io;
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{
     EmptyDirVolumeSource, LocalVolumeSource, NFSVolumeSource, Pod, PodSecurityContext, PodSpec, Volume,
+    VolumeMount,
 };
 
 use crate::claims::{BoundClaim, VolumeBacking};
@@ -24,10 +25,38 @@ use crate::{
 const PREPARED_DIR: &str = "volume-state/prepared";
 
 /// How a pod's containers use one of its volumes.
-#[derive(Clone, Copy, Default)]
+#[derive(Default)]
 pub(crate) struct VolumeUse {
     as_files: bool,
     as_device: bool,
+    /// The number of mounts with a `subPath`.
+    sub_paths: usize,
+    /// The paths in the volume on which a container mounts another volume.
+    nested: BTreeSet<String>,
+}
+
+impl VolumeUse {
+    /// Returns the number of mounts and mount points that the volume adds to the node.
+    pub fn mounts(&self) -> usize {
+        1 + self.sub_paths + self.nested.len()
+    }
+}
+
+fn has_sub_path(mount: &VolumeMount) -> bool {
+    [&mount.sub_path, &mount.sub_path_expr].into_iter().flatten().any(|path| !path.is_empty())
+}
+
+/// Returns the name of each volume in which one container mounts another directory, with the path in that volume.
+fn nested_mounts(mounts: &[VolumeMount]) -> impl Iterator<Item = (&str, &str)> {
+    let by_path: HashMap<&Path, _> =
+        mounts.iter().map(|mount| (Path::new(&mount.mount_path), mount)).collect();
+    mounts.iter().filter_map(move |mount| {
+        let path = Path::new(&mount.mount_path);
+        let outer =
+            *path.ancestors().skip(1).take(atomic::MAX_PATH_DEPTH).find_map(|dir| by_path.get(dir))?;
+        let inner = path.strip_prefix(&outer.mount_path).ok()?.to_str()?;
+        (!has_sub_path(outer)).then_some((outer.name.as_str(), inner))
+    })
 }
 
 /// Returns the volumes that a container mounts, uses as a device, or reads an environment file from.
@@ -44,6 +73,12 @@ pub(crate) fn volume_uses(spec: &PodSpec) -> BTreeMap<&str, VolumeUse> {
         for name in mounted.chain(files.map(|file| file.volume_name.as_str())) {
             uses.entry(name).or_default().as_files = true;
         }
+        for mount in volume_mounts.iter().flatten() {
+            uses.entry(mount.name.as_str()).or_default().sub_paths += usize::from(has_sub_path(mount));
+        }
+        for (name, path) in nested_mounts(volume_mounts.as_deref().unwrap_or_default()) {
+            uses.entry(name).or_default().nested.insert(path.to_owned());
+        }
         for requested in devices.iter().flatten() {
             uses.entry(requested.name.as_str()).or_default().as_device = true;
         }
@@ -58,7 +93,7 @@ pub(crate) struct VolumeSetUp<'a> {
     pub pod_dir: &'a Path,
     pub pod: &'a Pod,
     pub volume: &'a Volume,
-    pub usage: VolumeUse,
+    pub usage: &'a VolumeUse,
     pub sources: &'a dyn VolumeSources,
 }
 
@@ -71,9 +106,7 @@ impl VolumeSetUp<'_> {
         now: Timestamp,
     ) -> Result<ReadyVolume, VolumeError> {
         let VolumeSetUp { pod, volume, sources, .. } = *self;
-        if let Some(files) =
-            content::volume_files(pod, volume, sources).await.map_err(|reason| self.source_error(reason))?
-        {
+        if let Some(files) = self.content().await? {
             return self
                 .write_content(&files, now)
                 .map_err(file_error(&volume.name, "failed to write files"));
@@ -106,17 +139,26 @@ impl VolumeSetUp<'_> {
 
     /// Updates the volume if it has content from the API and its directory exists.
     pub async fn refresh_content(&self, now: Timestamp) -> Result<(), VolumeError> {
-        let VolumeSetUp { pod, volume, sources, .. } = *self;
         let path = self.content_path();
         if !path.exists() {
             return Ok(());
         }
 
+        let Some(files) = self.content().await? else { return Ok(()) };
+        let written = atomic::write(&path, &files, self.fs_group(), now);
+        written.map(drop).map_err(file_error(&self.volume.name, "failed to write files"))
+    }
+
+    /// Returns the volume's files from the API, if it has any, and charges them to the pod's namespace.
+    async fn content(&self) -> Result<Option<atomic::FileProjections>, VolumeError> {
+        let VolumeSetUp { volumes, pod, volume, sources, .. } = *self;
         let files =
             content::volume_files(pod, volume, sources).await.map_err(|reason| self.source_error(reason))?;
-        let Some(files) = files else { return Ok(()) };
-        let written = atomic::write(&path, &files, self.fs_group(), now);
-        written.map(drop).map_err(file_error(&volume.name, "failed to write files"))
+        if let Some(files) = &files {
+            let bytes = files.iter().map(|(path, file)| content::stored_bytes(path, file)).sum();
+            volumes.ledger.charge(pod, &volume.name, bytes).map_err(|reason| self.source_error(reason))?;
+        }
+        Ok(files)
     }
 
     fn content_path(&self) -> PathBuf {
@@ -139,6 +181,12 @@ impl VolumeSetUp<'_> {
         }
         fs::set_permissions(&path, Permissions::from_mode(0o777))?;
         atomic::write(&path, files, self.fs_group(), now)?;
+        // The runtime cannot create a mount point in a read-only volume.
+        for nested in self.usage.nested.iter().filter(|nested| atomic::check_path(nested).is_ok()) {
+            if !path.join(nested).exists() {
+                fs::create_dir_all(path.join(nested))?;
+            }
+        }
         Ok(ReadyVolume { read_only: true, ..writable_volume(path) })
     }
 

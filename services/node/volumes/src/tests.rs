@@ -274,6 +274,46 @@ async fn refresh_updates_existing_volumes_and_creates_none() {
     assert!(!path.exists());
 }
 
+#[tokio::test]
+async fn a_pod_with_too_many_files_or_mounts_gets_none() {
+    let item = |index| json!({ "key": "other", "path": format!("{index}/o") });
+    let items: Vec<Value> = (0..10_000).map(item).collect();
+    let many_files = pod(json!({ "configMap": { "name": "words", "items": items } }), json!({}));
+
+    let mut many_mounts = pod(json!({ "emptyDir": {} }), json!({}));
+    let mount = json!({ "name": "v", "mountPath": "/v", "subPath": "s" });
+    many_mounts.spec.as_mut().unwrap().containers[0].volume_mounts =
+        serde_json::from_value(json!(vec![mount; 10_000])).unwrap();
+
+    for (pod, expected) in [(many_files, "more than 64 MiB"), (many_mounts, "more than 512 MiB")] {
+        let root = tempfile::tempdir().unwrap();
+        let volumes = VolumeManager::new(root.path());
+        let result = volumes.set_up(&pod, &FakeCluster { greeting: "" }, Timestamp::UNIX_EPOCH).await;
+        let error = result.map(drop).unwrap_err().to_string();
+        assert!(error.ends_with(expected), "{error}");
+        assert!(!volumes.pod_dir("u1").exists());
+    }
+}
+
+/// MetalLB's speaker mounts one ConfigMap inside another.
+#[tokio::test]
+async fn a_read_only_volume_has_the_mount_points_of_nested_volumes() {
+    let mut pod = pod(json!({ "configMap": { "name": "words" } }), json!({}));
+    let mounts = ["/v", "/v/a/b", "/v/../escaped", "/v/greeting"]
+        .map(|path| json!({ "name": "v", "mountPath": path }));
+    pod.spec.as_mut().unwrap().containers[0].volume_mounts = serde_json::from_value(json!(mounts)).unwrap();
+    let root = tempfile::tempdir().unwrap();
+    let volumes = VolumeManager::new(root.path());
+
+    for (second, greeting) in [(0, "hello"), (1, "changed")] {
+        let now = Timestamp::from_second(second).unwrap();
+        let mounted = volumes.set_up(&pod, &FakeCluster { greeting }, now).await.unwrap();
+        let dir = mounted.path(request("v", "")).unwrap();
+        assert!(dir.join("a/b").is_dir() && !dir.join("../escaped").exists());
+        assert_eq!(fs::read_to_string(dir.join("greeting")).unwrap(), greeting);
+    }
+}
+
 #[test]
 fn tokens_become_stale_before_they_expire() {
     let timestamp = |s: i64| Timestamp::from_second(s).unwrap();
