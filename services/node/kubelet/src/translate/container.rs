@@ -12,7 +12,7 @@ use node_volumes::PodVolumes;
 use crate::lifecycle::observed::label;
 use crate::pod::{PodExt, spec_hash};
 use crate::resources::qos;
-use crate::translate::env::expand;
+use crate::translate::env::expand_command;
 use crate::translate::{mounts, security};
 
 /// The inputs for one start of a container.
@@ -52,9 +52,6 @@ pub const MESSAGES_DIR: &str = "containers";
 pub fn config(start: &ContainerStart<'_>) -> Result<ContainerConfig, String> {
     let ContainerStart { pod, container, attempt, .. } = *start;
     let value_of = |name: &str| start.environment.get(name).cloned();
-    let expanded = |list: &Option<Vec<String>>| -> Vec<String> {
-        list.iter().flatten().map(|arg| expand(arg, &value_of)).collect()
-    };
 
     let message_path = container.termination_message_path.as_deref().filter(|path| !path.is_empty());
     let message_path = message_path.unwrap_or(DEFAULT_MESSAGE_PATH);
@@ -83,8 +80,8 @@ pub fn config(start: &ContainerStart<'_>) -> Result<ContainerConfig, String> {
             user_specified_image: container.image.clone().unwrap_or_default(),
             ..ImageSpec::default()
         }),
-        command: expanded(&container.command),
-        args: expanded(&container.args),
+        command: expand_command(container.command.as_deref(), &value_of)?,
+        args: expand_command(container.args.as_deref(), &value_of)?,
         working_dir: container.working_dir.clone().unwrap_or_default(),
         envs: environment
             .map(|(key, value)| KeyValue { key: key.clone(), value: value.clone().into_bytes() })

@@ -4,12 +4,19 @@
 //! entry may refer to earlier entries and to service variables, and overrides a service variable of the same
 //! name.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::{ConfigMap, Container, EnvVarSource, Pod, Secret, Service};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
+use node_volumes::ByteBudget;
 use node_volumes::downward::{self, PodAddresses};
+
+/// Maximum size of an environment or a command. The kernel starts no program with more than 6 MiB of both.
+pub const EXPANSION_LIMIT_MIB: usize = 8;
+
+/// What a variable takes in addition to its name and value.
+const VARIABLE_BYTES: usize = 16;
 
 /// The data that a container's environment refers to. A name that maps to `None` was fetched and does not
 /// exist.
@@ -25,9 +32,9 @@ pub struct EnvSources {
 }
 
 /// Names of the ConfigMaps and Secrets that `container` takes variables from.
-pub fn references(container: &Container) -> (Vec<String>, Vec<String>) {
-    let mut maps = Vec::new();
-    let mut secrets = Vec::new();
+pub fn references(container: &Container) -> (BTreeSet<String>, BTreeSet<String>) {
+    let mut maps = BTreeSet::new();
+    let mut secrets = BTreeSet::new();
     for from in container.env_from.iter().flatten() {
         maps.extend(from.config_map_ref.as_ref().map(|item| item.name.clone()));
         secrets.extend(from.secret_ref.as_ref().map(|item| item.name.clone()));
@@ -39,7 +46,7 @@ pub fn references(container: &Container) -> (Vec<String>, Vec<String>) {
     (maps, secrets)
 }
 
-/// Returns a container's variables, or an error message if a required source is missing.
+/// Returns a container's variables, or an error message if a required source is missing or they are too large.
 pub fn environment(
     pod: &Pod,
     container: &Container,
@@ -47,21 +54,22 @@ pub fn environment(
 ) -> Result<BTreeMap<String, String>, String> {
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
     let mut variables: BTreeMap<String, String> = BTreeMap::new();
+    let mut budget = ByteBudget::new("the container's environment", EXPANSION_LIMIT_MIB);
 
     for from in container.env_from.iter().flatten() {
         let prefix = from.prefix.as_deref().unwrap_or_default();
         let values = if let Some(reference) = &from.config_map_ref {
-            let object = sources.config_maps.get(&reference.name).cloned().flatten();
+            let object = sources.config_maps.get(&reference.name).and_then(Option::as_ref);
             if object.is_none() && !reference.optional.unwrap_or(false) {
                 return Err(format!("configmap \"{}\" not found", reference.name));
             }
-            object.and_then(|object| object.data).unwrap_or_default()
+            object.and_then(|object| object.data.clone()).unwrap_or_default()
         } else if let Some(reference) = &from.secret_ref {
-            let object = sources.secrets.get(&reference.name).cloned().flatten();
+            let object = sources.secrets.get(&reference.name).and_then(Option::as_ref);
             if object.is_none() && !reference.optional.unwrap_or(false) {
                 return Err(format!("secret \"{}\" not found", reference.name));
             }
-            let data = object.and_then(|object| object.data).unwrap_or_default();
+            let data = object.and_then(|object| object.data.clone()).unwrap_or_default();
             data.into_iter()
                 .map(|(key, ByteString(value))| (key, String::from_utf8_lossy(&value).into_owned()))
                 .collect()
@@ -71,16 +79,21 @@ pub fn environment(
 
         // A name cannot contain `=` or NUL. Upstream also skips such keys.
         let usable = values.into_iter().filter(|(key, _)| !key.is_empty() && !key.contains(['=', '\0']));
-        variables.extend(usable.map(|(key, value)| (format!("{prefix}{key}"), value)));
+        for (key, value) in usable {
+            budget.spend(prefix.len() + key.len() + value.len() + VARIABLE_BYTES)?;
+            variables.insert(format!("{prefix}{key}"), value);
+        }
     }
 
     for entry in container.env.iter().flatten() {
         let value = match (&entry.value, &entry.value_from) {
             (Some(value), _) if !value.is_empty() => {
-                expand(value, &|name| variables.get(name).or_else(|| sources.services.get(name)).cloned())
+                let value_of =
+                    |name: &str| variables.get(name).or_else(|| sources.services.get(name)).cloned();
+                expand(value, &value_of, &mut budget)?
             }
             (_, Some(source)) => match resolve_value_from(pod, container, namespace, source, sources)? {
-                Some(value) => value,
+                Some(value) => budget.spend(value.len()).map(|()| value)?,
                 None => continue,
             },
             _ => String::new(),
@@ -159,19 +172,32 @@ fn resolve_value_from(
 }
 
 /// Replaces each `$(NAME)` with the result of `value_of`. Unknown names are left unchanged, and `$$` becomes
-/// `$`.
-pub fn expand(text: &str, value_of: &dyn Fn(&str) -> Option<String>) -> String {
+/// `$`. Each replacement is charged to `budget`, because 40 variables that each double the last would fill any node.
+pub fn expand(
+    text: &str,
+    value_of: &dyn Fn(&str) -> Option<String>,
+    budget: &mut ByteBudget,
+) -> Result<String, String> {
     let mut expanded = String::with_capacity(text.len());
     let mut rest = text;
+    // Without this, each of many `$(` would search the rest of the text in vain.
+    let unclosed_bytes = text.rsplit(')').next().map_or(0, str::len);
     while let Some(position) = rest.find('$') {
         expanded.push_str(&rest[..position]);
         let after = &rest[position + 1..];
         if let Some(after) = after.strip_prefix('$') {
             expanded.push('$');
             rest = after;
-        } else if let Some((name, tail)) = after.strip_prefix('(').and_then(|inner| inner.split_once(')')) {
+        } else if let Some((name, tail)) = after
+            .strip_prefix('(')
+            .filter(|inner| inner.len() > unclosed_bytes)
+            .and_then(|inner| inner.split_once(')'))
+        {
             match value_of(name) {
-                Some(value) => expanded.push_str(&value),
+                Some(value) => {
+                    budget.spend(value.len())?;
+                    expanded.push_str(&value);
+                }
                 None => expanded.push_str(&format!("$({name})")),
             }
             rest = tail;
@@ -181,7 +207,16 @@ pub fn expand(text: &str, value_of: &dyn Fn(&str) -> Option<String>) -> String {
         }
     }
     expanded.push_str(rest);
-    expanded
+    Ok(expanded)
+}
+
+/// Expands the variables in each word of a command.
+pub fn expand_command(
+    words: Option<&[String]>,
+    value_of: &dyn Fn(&str) -> Option<String>,
+) -> Result<Vec<String>, String> {
+    let mut budget = ByteBudget::new("the command", EXPANSION_LIMIT_MIB);
+    words.into_iter().flatten().map(|word| expand(word, value_of, &mut budget)).collect()
 }
 
 /// Returns the service variables: always for the `kubernetes` Service, and for the Services in the pod's
@@ -263,8 +298,21 @@ mod tests {
             ("cost: 5$", "cost: 5$"),
             ("$()", "$()"),
         ] {
-            assert_eq!(expand(text, &value_of), expanded, "{text}");
+            assert_eq!(expand_command(Some(&[text.to_owned()]), &value_of).unwrap(), [expanded], "{text}");
         }
+    }
+
+    #[test]
+    fn a_small_spec_cannot_make_a_huge_environment() {
+        let doubling = vec![json!({ "name": "A", "value": "$(A)$(A)" }); 64];
+        let prefixed = vec![json!({ "prefix": "P".repeat(1 << 20), "configMapRef": { "name": "m" } }); 5];
+        for container in [json!({ "env": doubling }), json!({ "envFrom": prefixed })] {
+            check(container, Err("the container's environment would take more than 8 MiB"));
+        }
+
+        let megabyte = |_: &str| Some("x".repeat(1 << 20));
+        let command = expand_command(Some(&vec!["$(A)".to_owned(); 9]), &megabyte);
+        assert_eq!(command.map(drop), Err("the command would take more than 8 MiB".to_owned()));
     }
 
     fn check(container: serde_json::Value, expected: Result<&[(&str, &str)], &str>) {

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use k8s_openapi::api::core::v1::{Container, VolumeMount};
 use node_runtime::cri::{Device, Mount, MountPropagation};
-use node_volumes::{MountRequest, PodVolumes, format_with_source};
+use node_volumes::{ByteBudget, MountRequest, PodVolumes, format_with_source};
 
 use crate::config::KubeletConfig;
 use crate::log_links::LINKS_DIR;
@@ -129,11 +129,12 @@ fn sub_path(requested: &VolumeMount, environment: &BTreeMap<String, String>) -> 
         return Ok(requested.sub_path.clone().unwrap_or_default());
     };
     let missing = RefCell::new(Vec::new());
-    let path = expand(expression, &|name: &str| {
+    let value_of = |name: &str| {
         let value = environment.get(name).filter(|value| !value.is_empty()).cloned();
         missing.borrow_mut().extend(value.is_none().then(|| name.to_owned()));
         value
-    });
+    };
+    let path = expand(expression, &value_of, &mut ByteBudget::new("subPathExpr", 1))?;
     let missing = missing.into_inner();
     if missing.is_empty() { Ok(path) } else { Err(format!("missing value for {}", missing.join(", "))) }
 }

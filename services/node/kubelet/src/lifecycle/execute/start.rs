@@ -12,7 +12,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container, Pod};
 use node_runtime::cri::{ContainerConfig, Image};
 use node_volumes::downward::PodAddresses;
-use node_volumes::{MountRequest, PodVolumes, VolumeSources};
+use node_volumes::{ByteBudget, MountRequest, PodVolumes, VolumeSources};
 
 use super::{RETRY_DELAY_S, container_field_path, hooks, pull, retry_after};
 use crate::context::KubeletContext;
@@ -29,6 +29,9 @@ use crate::{hardware, log_links, metrics};
 
 /// Timeout for reading a ConfigMap or Secret from the API server.
 const API_READ_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Maximum size of the ConfigMaps, Secrets and files that one container's environment is read from.
+const ENV_SOURCES_LIMIT_MIB: usize = 32;
 
 /// Starts the container `name`, or records the failure in the worker's state. `previous_exit_at` is the exit
 /// time of the previous attempt.
@@ -219,18 +222,19 @@ async fn environment(
         .extend(pod.spec().and_then(|spec| spec.resources.as_ref()?.limits.clone()).unwrap_or_default());
 
     let (config_maps, secrets) = env::references(container);
+    let mut budget = ByteBudget::new("the sources of the container's environment", ENV_SOURCES_LIMIT_MIB);
     for name in config_maps {
         let response =
             tokio::time::timeout(API_READ_TIMEOUT, kubelet.cluster.get_config_map(pod.namespace(), &name))
                 .await;
-        let object = or_last_known(response, &name, &mut worker.state.lock().config_maps)?;
+        let object = or_last_known(response, &name, &mut worker.state.lock().config_maps, &mut budget)?;
         sources.config_maps.insert(name, object);
     }
 
     for name in secrets {
         let response =
             tokio::time::timeout(API_READ_TIMEOUT, kubelet.cluster.get_secret(pod.namespace(), &name)).await;
-        let object = or_last_known(response, &name, &mut worker.state.lock().secrets)?;
+        let object = or_last_known(response, &name, &mut worker.state.lock().secrets, &mut budget)?;
         sources.secrets.insert(name, object);
     }
 
@@ -247,6 +251,7 @@ async fn environment(
             Err(cause) if cause.kind() == io::ErrorKind::NotFound => String::new(),
             text => text.map_err(|cause| format!("couldn't read env file \"{}\": {cause}", file.path))?,
         };
+        budget.spend(text.len())?;
         sources.files.insert((file.volume_name.clone(), file.path.clone()), text);
     }
 
@@ -254,14 +259,16 @@ async fn environment(
 }
 
 /// Falls back to the last known object, so that containers can restart while the API server is unreachable.
-fn or_last_known<K: Clone>(
+fn or_last_known<K: Clone + serde::Serialize>(
     response: Result<Result<Option<Arc<K>>, String>, tokio::time::error::Elapsed>,
     name: &str,
     last_known: &mut BTreeMap<String, Option<Arc<K>>>,
+    budget: &mut ByteBudget,
 ) -> Result<Option<K>, String> {
     let response =
         response.unwrap_or_else(|_| Err(format!("timed out reading \"{name}\" from the API server")));
     let object = response.or_else(|reason| last_known.get(name).cloned().ok_or(reason))?;
+    budget.spend(serde_json::to_vec(&object.as_deref()).map_or(0, |json| json.len()))?;
     last_known.insert(name.to_owned(), object.clone());
     Ok(object.as_deref().cloned())
 }

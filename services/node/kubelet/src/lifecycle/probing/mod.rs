@@ -6,6 +6,7 @@ mod client;
 pub mod schedule;
 mod url;
 
+use std::collections::BTreeMap;
 use std::io;
 use std::time::Duration;
 
@@ -21,7 +22,7 @@ use self::client::{HttpProbeError, ProbeResponse};
 use self::url::{ProbeUrl, bracketed};
 use super::observed::ObservedPod;
 use crate::context::KubeletContext;
-use crate::translate::env::expand;
+use crate::translate::env::expand_command;
 
 /// Maximum size of the output or response body that is read. Matches upstream's limit for probes.
 const MAX_BODY_BYTES: usize = 10 << 10;
@@ -50,11 +51,13 @@ impl ProbeHandler {
     /// values in the spec.
     fn from_probe(probe: &Probe, container: &Container) -> Option<ProbeHandler> {
         if let Some(exec) = &probe.exec {
-            let value_of = |name: &str| {
-                container.env.iter().flatten().rfind(|variable| variable.name == name)?.value.clone()
-            };
-            let command = exec.command.iter().flatten().map(|arg| expand(arg, &value_of)).collect();
-            Some(ProbeHandler::Exec(ExecAction { command: Some(command) }))
+            let variables = container.env.iter().flatten();
+            let values: BTreeMap<&str, _> =
+                variables.map(|variable| (&*variable.name, &variable.value)).collect();
+            let value_of = |name: &str| values.get(name).and_then(|value| (*value).clone());
+            // The kernel would refuse a command that is too large to expand, so it runs as it is written.
+            let command = expand_command(exec.command.as_deref(), &value_of).ok();
+            Some(ProbeHandler::Exec(ExecAction { command: command.or_else(|| exec.command.clone()) }))
         } else if let Some(http) = &probe.http_get {
             Some(ProbeHandler::Http(http.clone()))
         } else if let Some(tcp) = &probe.tcp_socket {
