@@ -34,6 +34,8 @@ const RECONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Some plug-ins register before they listen, so connecting is retried for ten seconds.
 const MAX_DIAL_ATTEMPTS: u32 = 50;
 const DIAL_INTERVAL: Duration = Duration::from_millis(200);
+/// Others serve only after their registration has been answered, so it waits no longer than this for them.
+const FIRST_DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Tracks a node's device plug-ins and their devices.
 ///
@@ -75,6 +77,17 @@ impl DevicePluginManager {
 
     /// Starts watching the plug-in at `socket`, replacing any earlier plug-in of the same resource.
     pub fn add(self: &Arc<Self>, resource: &str, socket: PathBuf, versions: &[String]) -> Result<()> {
+        self.add_connected(resource, socket, versions, None)
+    }
+
+    /// Like [`DevicePluginManager::add`], and uses `connected` if the caller has already reached the plug-in.
+    fn add_connected(
+        self: &Arc<Self>,
+        resource: &str,
+        socket: PathBuf,
+        versions: &[String],
+        connected: Option<(PluginConnection, Options)>,
+    ) -> Result<()> {
         ensure!(
             versions.iter().any(|version| version == "v1beta1"),
             "only version v1beta1 of the device plug-in API is supported"
@@ -90,8 +103,11 @@ impl DevicePluginManager {
         let resource = resource.to_owned();
         self.tasks.spawn(async move {
             let watch_then_expire = async {
-                let error =
-                    plugins.watch_plugin(&resource, &socket).await.err().map(|error| format!("{error:#}"));
+                let error = plugins
+                    .watch_plugin(&resource, &socket, connected)
+                    .await
+                    .err()
+                    .map(|error| format!("{error:#}"));
                 tracing::warn!(resource, error, "device plug-in disconnected");
                 plugins.update(&resource, |state| state.healthy = None);
                 tokio::time::sleep(CAPACITY_GRACE_PERIOD).await;
@@ -220,8 +236,16 @@ impl DevicePluginManager {
         })
     }
 
-    async fn watch_plugin(&self, resource: &str, socket: &Path) -> Result<()> {
-        let mut dial_result = dial(socket).await;
+    async fn watch_plugin(
+        &self,
+        resource: &str,
+        socket: &Path,
+        connected: Option<(PluginConnection, Options)>,
+    ) -> Result<()> {
+        let mut dial_result = match connected {
+            Some(connected) => Ok(connected),
+            None => dial(socket).await,
+        };
         for _ in 1..MAX_DIAL_ATTEMPTS {
             if dial_result.is_ok() {
                 break;
@@ -276,10 +300,26 @@ impl Registration for RegistrationService {
                 "the endpoint must be the name of a socket in the kubelet's device plug-in directory",
             ));
         }
-        let added = self.0.add(&resource_name, self.0.dir.join(endpoint), &[version]);
+        let socket = self.0.dir.join(endpoint);
+        let connected = dial_at_registration(&socket).await?;
+        let added = self.0.add_connected(&resource_name, socket, &[version], connected);
         added
             .map(|()| Response::new(Empty {}))
             .map_err(|error| Status::invalid_argument(format!("{error:#}")))
+    }
+}
+
+/// Returns `None` if the plug-in does not serve yet, and an error if it answers with one.
+async fn dial_at_registration(socket: &Path) -> tonic::Result<Option<(PluginConnection, Options)>> {
+    let Ok(connection) = PluginConnection::open(socket) else { return Ok(None) };
+    let mut client = DevicePluginClient::new(connection.channel());
+    match tokio::time::timeout(FIRST_DIAL_TIMEOUT, client.get_device_plugin_options(Empty {})).await {
+        Ok(Ok(options)) => Ok(Some((connection, options.into_inner()))),
+        // Only a failure of the transport has a source.
+        Ok(Err(status)) if std::error::Error::source(&status).is_none() => {
+            Err(Status::unknown(format!("failed to get device plugin options: {}", status.message())))
+        }
+        Ok(Err(_)) | Err(_) => Ok(None),
     }
 }
 

@@ -104,11 +104,14 @@ impl HealthState {
     }
 }
 
-/// Returns `Ok` if the runtime is ready, or else a message that lists the failed conditions.
+/// Returns `Ok` if the runtime is ready, or else a message that lists the failed conditions. As in upstream, only
+/// two count. containerd 2 also reports its deprecation warnings in a condition.
 fn readiness(conditions: &[RuntimeCondition]) -> Result<(), String> {
     let missing: Vec<String> = conditions
         .iter()
-        .filter(|condition| !condition.status)
+        .filter(|condition| {
+            !condition.status && matches!(condition.r#type.as_str(), "RuntimeReady" | "NetworkReady")
+        })
         .map(|condition| {
             let summary = if condition.r#type == "NetworkReady" {
                 "container runtime network not ready"
@@ -135,7 +138,11 @@ mod tests {
             reason: "NetworkPluginNotReady".into(),
             message: "cni plugin not initialized".into(),
         };
-        vec![condition("RuntimeReady", true), condition("NetworkReady", has_network)]
+        vec![
+            condition("RuntimeReady", true),
+            condition("ContainerdHasNoDeprecationWarnings", false),
+            condition("NetworkReady", has_network),
+        ]
     }
 
     #[test]

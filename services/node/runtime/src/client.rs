@@ -57,6 +57,8 @@ pub struct RuntimeFeatures {
     pub user_namespaces: Vec<String>,
     /// True if the runtime supports `supplementalGroupsPolicy: Strict`.
     pub supplemental_groups_policy: bool,
+    /// True if the machine can enforce AppArmor profiles.
+    pub app_armor: bool,
     /// The snapshotter that unpacks images, such as `overlayfs`.
     pub snapshotter: String,
 }
@@ -172,6 +174,9 @@ impl CriClient {
                 supplemental_groups_policy: status
                     .features
                     .is_some_and(|features| features.supplemental_groups_policy),
+                app_armor: crate::containerd::has_apparmor_parser()
+                    && std::fs::read("/sys/module/apparmor/parameters/enabled")
+                        .is_ok_and(|text| text.starts_with(b"Y")),
                 snapshotter: image_fs.mountpoint.rsplit('.').next().unwrap_or_default().to_owned(),
             })
         })

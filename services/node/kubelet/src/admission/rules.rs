@@ -75,6 +75,13 @@ pub fn check_pod(
         return Some(PodTermination::new("TaintToleration", message));
     }
 
+    if !runtime.app_armor && needs_app_armor(pod, spec) {
+        return Some(PodTermination::new(
+            "AppArmor",
+            "Cannot enforce AppArmor: AppArmor is not enabled on the host",
+        ));
+    }
+
     let security = spec.security_context.as_ref()?;
     if security.supplemental_groups_policy.as_deref() == Some("Strict") && !runtime.supplemental_groups_policy
     {
@@ -87,6 +94,15 @@ pub fn check_pod(
         let reason = sysctl_forbidden_reason(&name, spec, &settings.allowed_unsafe_sysctls)?;
         Some(PodTermination::new("SysctlForbidden", format!("forbidden sysctl: \"{name}\" {reason}")))
     })
+}
+
+/// The API server copies the older annotations into these fields.
+fn needs_app_armor(pod: &Pod, spec: &PodSpec) -> bool {
+    let default = spec.security_context.as_ref().and_then(|context| context.app_armor_profile.as_ref());
+    let own = pod
+        .containers()
+        .filter_map(|(_, container)| container.security_context.as_ref()?.app_armor_profile.as_ref());
+    own.chain(default).any(|profile| profile.type_ != "Unconfined")
 }
 
 fn sysctl_forbidden_reason(sysctl: &str, spec: &PodSpec, allowed: &[String]) -> Option<&'static str> {
@@ -144,6 +160,8 @@ mod tests {
                 json!({ "securityContext": { "supplementalGroupsPolicy": "Strict" } }),
                 "SupplementalGroupsPolicyNotSupported",
             ),
+            (json!({ "securityContext": { "appArmorProfile": { "type": "Unconfined" } } }), ""),
+            (json!({ "securityContext": { "appArmorProfile": { "type": "RuntimeDefault" } } }), "AppArmor"),
             (json!({ "securityContext": with_sysctl("kernel/shm_rmid_forced") }), ""),
             (
                 json!({ "securityContext": with_sysctl("kernel.shm_rmid_forced"), "hostIPC": true }),

@@ -42,9 +42,17 @@ struct PodResourcesService {
     pods: PodManager,
 }
 
+/// Counts a request in its method's counter and in the total.
+fn count_request(counter: &'static str) {
+    for name in [counter, "kubelet_pod_resources_endpoint_requests_total"] {
+        crate::metrics::KUBELET.add(name, &[("server_api_version", "v1")], 1);
+    }
+}
+
 #[tonic::async_trait]
 impl PodResourcesLister for PodResourcesService {
     async fn list(&self, _: Request<Empty>) -> tonic::Result<Response<PodList>> {
+        count_request("kubelet_pod_resources_endpoint_requests_list");
         let devices = self.hardware.plugins.topology();
         let active = self.pods.all().into_iter().filter(|(pod, _)| !self.pods.has_stopped(pod.uid()));
         Ok(Response::new(PodList {
@@ -53,6 +61,7 @@ impl PodResourcesLister for PodResourcesService {
     }
 
     async fn get(&self, request: Request<PodName>) -> tonic::Result<Response<OnePod>> {
+        count_request("kubelet_pod_resources_endpoint_requests_get");
         let PodName { name, namespace } = request.into_inner();
         let Some((pod, _)) = self.pods.find(&namespace, &name) else {
             return Err(Status::unknown(format!("pod {name} in namespace {namespace} not found")));
@@ -64,6 +73,7 @@ impl PodResourcesLister for PodResourcesService {
         &self,
         _: Request<Empty>,
     ) -> tonic::Result<Response<AllocatableResources>> {
+        count_request("kubelet_pod_resources_endpoint_requests_get_allocatable");
         let machine = &self.hardware.machine;
         let topology = self.hardware.plugins.topology();
         let mut devices = Vec::new();

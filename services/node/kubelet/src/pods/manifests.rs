@@ -5,11 +5,16 @@
 //! kubelet computes the same UIDs.
 
 use std::collections::BTreeMap;
+use std::ffi::OsStr;
+use std::mem::MaybeUninit;
+use std::os::fd::OwnedFd;
+use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Pod, Toleration, Volume};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 
@@ -28,15 +33,44 @@ pub struct ManifestDirectory {
     download: Option<PathBuf>,
     /// The content of each file and its last valid pods, so that an editing mistake does not terminate them.
     files: BTreeMap<PathBuf, (Vec<u8>, Vec<Arc<Pod>>)>,
+    /// An inotify instance, which reports the removals that a scan would miss.
+    removals: Option<OwnedFd>,
 }
 
 impl ManifestDirectory {
     pub fn new(dir: &Path, download: Option<PathBuf>, node: &str) -> ManifestDirectory {
-        ManifestDirectory { dir: dir.to_owned(), node: node.to_owned(), download, files: BTreeMap::new() }
+        let removals = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK).ok();
+        ManifestDirectory {
+            dir: dir.to_owned(),
+            node: node.to_owned(),
+            download,
+            files: BTreeMap::new(),
+            removals,
+        }
+    }
+
+    /// Returns the pods whose files have been removed since the last call, even if the files are back. Moving a file
+    /// away and back is the usual way to restart a static pod.
+    pub fn take_removed(&mut self) -> Vec<Arc<Pod>> {
+        let Some(removals) = &self.removals else { return Vec::new() };
+        let mut buffer = [MaybeUninit::uninit(); 4096];
+        let mut events = inotify::Reader::new(removals, &mut buffer);
+        let mut removed = Vec::new();
+        while let Ok(event) = events.next() {
+            let path = event.file_name().map(|name| self.dir.join(OsStr::from_bytes(name.to_bytes())));
+            removed.extend(
+                path.and_then(|path| self.files.remove(&path)).into_iter().flat_map(|(_, pods)| pods),
+            );
+        }
+        removed
     }
 
     /// Scans the directory and returns its pods. An invalid file is logged once.
     pub fn read(&mut self) -> Vec<Arc<Pod>> {
+        if let Some(removals) = &self.removals {
+            // It fails until the directory exists, and changes nothing once it has succeeded.
+            let _ = inotify::add_watch(removals, &self.dir, WatchFlags::DELETE | WatchFlags::MOVED_FROM);
+        }
         self.files.retain(|path, _| path.try_exists().unwrap_or(true));
         let entries = std::fs::read_dir(&self.dir).into_iter().flatten().flatten();
         let visible = entries.filter(|entry| !entry.file_name().as_encoded_bytes().starts_with(b"."));
@@ -126,7 +160,7 @@ fn validate(pod: &Pod) -> Result<(), String> {
     let references_api_objects = spec.service_account_name.is_some()
         || spec.image_pull_secrets.is_some()
         || !volumes.iter().all(is_local)
-        || pod.containers().any(|(_, item)| env::references(item) != (Vec::new(), Vec::new()));
+        || pod.containers().any(|(_, item)| env::references(item) != Default::default());
     if references_api_objects { Err("static pods may not reference API objects".to_owned()) } else { Ok(()) }
 }
 
@@ -185,5 +219,23 @@ mod tests {
         ] {
             assert_eq!(after(&WEB.replace(old, new)).uid() == first.uid(), is_same, "{new}");
         }
+    }
+
+    #[test]
+    fn a_removal_is_noticed_although_the_file_is_back() {
+        let dir = tempfile::tempdir().unwrap();
+        let [path, draft] = ["web.yaml", ".draft"].map(|name| dir.path().join(name));
+        let text = "{ metadata: { name: web }, spec: { containers: [{ name: main }] } }";
+        std::fs::write(&path, text).unwrap();
+        let mut manifests = ManifestDirectory::new(dir.path(), None, "n1");
+        assert_eq!(manifests.read().len(), 1);
+
+        std::fs::write(&draft, text).unwrap();
+        std::fs::rename(&draft, &path).unwrap();
+        assert_eq!(manifests.take_removed().len(), 0, "an atomic replacement restarts nothing");
+
+        std::fs::remove_file(&path).unwrap();
+        std::fs::write(&path, text).unwrap();
+        assert_eq!((manifests.take_removed().len(), manifests.read().len()), (1, 1));
     }
 }

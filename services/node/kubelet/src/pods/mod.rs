@@ -196,9 +196,32 @@ impl PodManager {
     }
 
     async fn watch_manifests(self, mut manifests: ManifestDirectory) {
+        // The container statuses of pods whose files were removed and written again, so that restart counts continue.
+        let mut earlier = HashMap::new();
         loop {
             tokio::time::sleep(MANIFEST_SCAN_INTERVAL).await;
-            self.replace_static(manifests.read());
+            for pod in manifests.take_removed() {
+                // A pod that runs only once must start from nothing.
+                if pod
+                    .spec()
+                    .is_some_and(|spec| matches!(spec.restart_policy.as_deref(), None | Some("Always")))
+                {
+                    earlier.insert(
+                        pod.uid().to_owned(),
+                        self.snapshot(pod.uid()).status.container_statuses.clone(),
+                    );
+                }
+                self.keep_only(|existing| existing.uid() != pod.uid());
+            }
+
+            let mut pods = manifests.read();
+            earlier.retain(|uid, _| pods.iter().any(|pod| pod.uid() == uid));
+            for pod in &mut pods {
+                if let Some(statuses) = earlier.get(pod.uid()) {
+                    Arc::make_mut(pod).status.get_or_insert_default().container_statuses.clone_from(statuses);
+                }
+            }
+            self.replace_static(pods);
         }
     }
 

@@ -40,6 +40,15 @@ pub fn any_process(cgroups: &CgroupManager, path: &str) -> Option<u32> {
     fs::read_to_string(file).ok()?.lines().next()?.parse().ok()
 }
 
+/// Returns the cgroup that accounts for the memory of a process. `process` is a PID, or `self`.
+pub fn of_process(cgroups: &CgroupManager, process: &str) -> Option<String> {
+    let controller = if cgroups.is_v2() { "" } else { "memory" };
+    fs::read_to_string(format!("/proc/{process}/cgroup")).ok()?.lines().find_map(|line| {
+        let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
+        controllers.split(',').any(|name| name == controller).then(|| path.to_owned())
+    })
+}
+
 /// Returns the number after `name` in a file with one key per line.
 pub fn field(text: &str, name: &str) -> Option<u64> {
     text.lines()

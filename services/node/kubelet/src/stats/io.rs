@@ -20,7 +20,7 @@ pub struct PressureStall {
 }
 
 /// Stalls of at least one task, and of all tasks.
-#[derive(Debug, Clone, Copy, PartialEq, serde::Serialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, serde::Serialize)]
 pub struct PressureStats {
     pub some: PressureStall,
     pub full: PressureStall,

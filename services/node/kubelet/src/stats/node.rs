@@ -118,7 +118,10 @@ pub fn usage(kubelet: &KubeletContext) -> CgroupUsage {
     let memory_limit_bytes = Some(kubelet.config.capacity.memory_bytes);
     let machine = parse_machine_usage(&read("/proc/stat"), &read("/proc/meminfo"));
     if machine.memory_limit_bytes == memory_limit_bytes {
-        machine
+        let events = read("/proc/vmstat");
+        let [page_faults, major_page_faults] =
+            ["pgfault", "pgmajfault"].map(|name| field(&events, name).unwrap_or(0));
+        CgroupUsage { page_faults, major_page_faults, ..machine }
     } else {
         CgroupUsage { memory_limit_bytes, ..pods_usage(kubelet) }
     }

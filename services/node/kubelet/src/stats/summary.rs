@@ -1,6 +1,7 @@
 //! `/stats/summary`: the Summary API, `stats/v1alpha1`.
 
 use std::collections::HashMap;
+use std::path::Path;
 use std::sync::Arc;
 
 use base_clock::rfc3339;
@@ -9,25 +10,30 @@ use serde_json::{Value, json};
 
 use super::disk::{self, PodDisk};
 use super::node::{self, FilesystemStats, InterfaceStats};
-use super::{CgroupSample, ClaimSample, PodSample, StatsSnapshot, io, rates};
+use super::{CgroupSample, ClaimSample, PodSample, StatsSnapshot, cgroup, io, rates};
 use crate::context::KubeletContext;
 use crate::pod::PodExt;
 use crate::pods::PodManager;
 
 /// Returns the summary. Takes half a second if a container is new, to measure its CPU rate.
 pub async fn summary(kubelet: &Arc<KubeletContext>, pods: &PodManager, only_cpu_and_memory: bool) -> Value {
+    let system_cgroups = system_cgroups(kubelet).await;
     let read = || {
         // Hold the lock, so that readings are recorded in order.
         let mut rates = kubelet.stats.rates.lock();
         let snapshot = StatsSnapshot::take(kubelet, pods);
-        let counters = snapshot.samples().map(|item| (item.path.as_str(), item.usage.cpu_ns));
-        let nanocores = rates.update(counters, kubelet.config.clock.monotonic());
-        (snapshot, nanocores)
+        let system = system_samples(kubelet, &system_cgroups);
+        // Processes can share a cgroup, which must be recorded once.
+        let samples = snapshot.samples().chain(system.iter().map(|(_, sample)| sample));
+        let counters: HashMap<&str, u64> =
+            samples.map(|item| (item.path.as_str(), item.usage.cpu_ns)).collect();
+        let nanocores = rates.update(counters.into_iter(), kubelet.config.clock.monotonic());
+        (snapshot, system, nanocores)
     };
-    let (mut snapshot, mut nanocores) = read();
-    if nanocores.len() < snapshot.samples().count() {
+    let (mut snapshot, mut system, mut nanocores) = read();
+    if snapshot.samples().any(|sample| !nanocores.contains_key(&sample.path)) {
         tokio::time::sleep(rates::MIN_WINDOW).await;
-        (snapshot, nanocores) = read();
+        (snapshot, system, nanocores) = read();
         // Pods with a container that has just started appear in the next summary.
         snapshot.pods.retain(|pod| {
             pod.containers
@@ -40,6 +46,8 @@ pub async fn summary(kubelet: &Arc<KubeletContext>, pods: &PodManager, only_cpu_
     let writer = SummaryWriter { kubelet: kubelet.clone(), time: rfc3339(snapshot.time), nanocores };
     let mut node_stats = writer.sample(&snapshot.node);
     node_stats["nodeName"] = json!(kubelet.config.node_name);
+    node_stats["systemContainers"] =
+        system.iter().map(|(name, sample)| with_name(name, writer.sample(sample))).collect();
     let mut pod_stats: Vec<Value> = snapshot.pods.iter().map(|pod| writer.pod(pod)).collect();
     if only_cpu_and_memory {
         return json!({ "node": node_stats, "pods": pod_stats });
@@ -51,7 +59,8 @@ pub async fn summary(kubelet: &Arc<KubeletContext>, pods: &PodManager, only_cpu_
     let image_fs = image_fs.unwrap_or_default();
     let pids = node::pids().unwrap_or_default();
     node_stats["fs"] = writer.filesystem(node_fs, None);
-    node_stats["runtime"] = json!({ "imageFs": writer.filesystem(image_fs, None) });
+    let runtime_fs = writer.filesystem(image_fs, None);
+    node_stats["runtime"] = json!({ "imageFs": runtime_fs, "containerFs": runtime_fs });
     node_stats["rlimit"] = json!({ "time": writer.time, "maxpid": pids.capacity, "curproc": pids.used() });
     node_stats["network"] = writer.network(&node::interfaces(std::process::id()));
     let measured_pods: Vec<_> = snapshot.pods.iter().map(|item| item.pod.clone()).collect();
@@ -71,6 +80,30 @@ pub async fn summary(kubelet: &Arc<KubeletContext>, pods: &PodManager, only_cpu_
         stats["process_stats"] = json!({ "process_count": pod.sample.usage.tasks });
     }
     json!({ "node": node_stats, "pods": pod_stats })
+}
+
+/// Returns the cgroups of upstream's system containers, by name. `misc` has the processes of a machine without systemd.
+async fn system_cgroups(kubelet: &KubeletContext) -> Vec<(&'static str, String)> {
+    let runtime = tokio::net::UnixStream::connect(&kubelet.config.cri_socket).await.ok();
+    let runtime = runtime.and_then(|stream| stream.peer_cred().ok()?.pid()).map(|pid| pid.to_string());
+    let init = (!Path::new("/run/systemd/system").exists()).then_some("1");
+    let processes = [("kubelet", Some("self")), ("runtime", runtime.as_deref()), ("misc", init)];
+    let cgroups = processes
+        .into_iter()
+        .filter_map(|(name, process)| Some((name, cgroup::of_process(&kubelet.cgroups, process?)?)));
+    // The root stands for the node.
+    cgroups.filter(|(_, path)| path != "/").chain([("pods", kubelet.cgroups.pods_path())]).collect()
+}
+
+fn system_samples(
+    kubelet: &KubeletContext,
+    cgroups: &[(&'static str, String)],
+) -> Vec<(&'static str, CgroupSample)> {
+    let sample = |(name, path): &(&'static str, String)| {
+        let usage = cgroup::read(&kubelet.cgroups, path)?;
+        Some((*name, CgroupSample { path: path.clone(), started: kubelet.stats.started, usage }))
+    };
+    cgroups.iter().filter_map(sample).collect()
 }
 
 struct SummaryWriter {
@@ -111,9 +144,9 @@ impl SummaryWriter {
         let mut stats = json!({ "startTime": rfc3339(*started), "cpu": cpu, "memory": memory, "swap": swap });
 
         for resource in ["cpu", "memory", "io"] {
-            if let Some(pressure) =
-                io::pressure(&self.kubelet.cgroups, &sample.cgroup(&self.kubelet), resource)
-            {
+            let pressure = io::pressure(&self.kubelet.cgroups, &sample.cgroup(&self.kubelet), resource);
+            // As upstream, the CPU and memory have zeros where the kernel reports no pressure.
+            if let Some(pressure) = pressure.or_else(|| (resource != "io").then(io::PressureStats::default)) {
                 stats[resource]["time"] = json!(self.time);
                 stats[resource]["psi"] = json!(pressure);
             }

@@ -95,6 +95,18 @@ pub fn hostname(pod: &Pod, cluster_domain: &str) -> String {
     fqdn.filter(|_| is_qualified).unwrap_or(name)
 }
 
+/// Fails with upstream's message if the kernel would refuse `hostname`. Only an FQDN can be that long.
+pub fn check_hostname(hostname: &str) -> Result<(), String> {
+    const MAX_BYTES: usize = 64;
+    match hostname.len() {
+        ..=MAX_BYTES => Ok(()),
+        length => Err(format!(
+            "failed to construct FQDN from pod hostname and cluster domain, FQDN {hostname} is too long ({MAX_BYTES} \
+             characters is the max, {length} characters requested)"
+        )),
+    }
+}
+
 /// Returns the pod's host name and, if it has a subdomain and no `hostnameOverride`, its FQDN.
 fn hostname_and_fqdn(pod: &Pod, cluster_domain: &str) -> (String, Option<String>) {
     let field =
@@ -287,6 +299,11 @@ mod tests {
             let line = [actual.servers, actual.searches, actual.options].map(|list| list.join(" ")).join("|");
             assert_eq!(line, expected, "{spec}");
         }
+    }
+
+    #[test]
+    fn a_hostname_has_at_most_64_bytes() {
+        assert_eq!([64, 65].map(|length| check_hostname(&"a".repeat(length)).is_ok()), [true, false]);
     }
 
     #[test]

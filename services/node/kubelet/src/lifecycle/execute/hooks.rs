@@ -127,7 +127,14 @@ pub fn stop(
         );
     }
 
-    let hook = (grace_s > 0).then(|| pre_stop(worker, pod, observed, instance));
+    // A sidecar's hook starts with the pod's termination, and gets no more time once the pod's grace period is over.
+    let is_overdue = {
+        let state = worker_state.lock();
+        let elapsed_s =
+            state.terminating_since.map(|since| kubelet.config.clock.now().duration_since(since).as_secs());
+        state.pre_stops.contains_key(&id) && elapsed_s >= Some(pod.grace_s())
+    };
+    let hook = (grace_s > 0 && !is_overdue).then(|| pre_stop(worker, pod, observed, instance));
     let pod = pod.clone();
     let sandbox = instance.sandbox.clone();
     worker.spawn_background(async move {

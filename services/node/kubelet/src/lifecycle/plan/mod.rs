@@ -175,15 +175,21 @@ impl<'a> PodPlanner<'a> {
 
         let others: Vec<&ObservedContainer> =
             observed.running().filter(|instance| !sidecars.contains(instance)).collect();
-        let remaining_s = grace_s
-            .saturating_sub(now.duration_since(worker_state.terminating_since.unwrap_or(now)).as_secs());
+        let since = worker_state.terminating_since.unwrap_or(now);
+        let remaining_s = grace_s.saturating_sub(now.duration_since(since).as_secs());
+        let is_any_waiting = sidecars.len() > usize::from(others.is_empty());
+        if is_any_waiting
+            && remaining_s > 0
+            && let Ok(end) = since.checked_add(SignedDuration::from_secs(grace_s))
+        {
+            self.plan.resync_by(end);
+        }
+
         let (to_stop, grace_s) = match sidecars.last() {
             _ if grace_s == 0 => ([others, sidecars].concat(), 0),
-            Some(last) if others.is_empty() && remaining_s > 0 => {
-                (vec![*last], remaining_s.max(MIN_GRACE_PERIOD_S))
-            }
             // No time is left to stop them in order.
-            Some(_) if others.is_empty() => (sidecars, MIN_GRACE_PERIOD_S.min(grace_s)),
+            Some(_) if remaining_s <= 0 => ([others, sidecars].concat(), MIN_GRACE_PERIOD_S.min(grace_s)),
+            Some(last) if others.is_empty() => (vec![*last], remaining_s.max(MIN_GRACE_PERIOD_S)),
             _ => (others, grace_s),
         };
 

@@ -308,14 +308,21 @@ fn deleted_pod_is_terminated_in_order() {
         .runs("main", 0)
         .runs("other", 0)
         .deleted(20)
-        .check("stop other-0 20s, stop main-0 20s");
+        .check("stop other-0 20s, stop main-0 20s, @120");
     base()
         .runs("s1", 0)
         .runs("s2", 0)
         .exited("main", 0, 0, 95)
         .deleted(20)
         .with_state(since)
-        .check("stop s2-0 10s");
+        .check("stop s2-0 10s, @110");
+    base()
+        .runs("s1", 0)
+        .runs("s2", 0)
+        .deleted(20)
+        .with_state(since)
+        .at(110)
+        .check("stop s1-0 2s, stop s2-0 2s");
     base().runs("s1", 0).exited("s2", 0, 0, 96).deleted(20).with_state(since).check("stop s1-0 10s");
 
     base().exited("main", 0, 0, 95).deleted(20).check("stop-sandbox s0");
@@ -616,7 +623,7 @@ fn hooks_run_in_order() {
     let base = || fixture(spec.clone()).runs("side", 0);
     base().check("start main#0");
     base().runs("main", 0).check("start other#0");
-    base().runs("main", 0).deleted(20).check("hook side-0, stop main-0 20s");
+    base().runs("main", 0).deleted(20).check("hook side-0, stop main-0 20s, @120");
     base().runs("main", 0).deleted(0).check("stop main-0 0s, stop side-0 0s");
     base()
         .deleted(20)
