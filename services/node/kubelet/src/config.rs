@@ -23,6 +23,8 @@ pub struct KubeletConfig {
     pub root_dir: PathBuf,
     /// The directory that is bind-mounted on `root_dir`, if mounts propagate between the two.
     pub backing_dir: Option<PathBuf>,
+    /// The directories that are searched for pull credentials after `root_dir`, if any.
+    pub user_dirs: Option<UserDirs>,
     /// The directory of the machine's logs, in which the kubelet writes `pods/` and `containers/`. Log collectors expect
     /// `/var/log`.
     pub logs_dir: PathBuf,
@@ -49,6 +51,21 @@ pub struct KubeletConfig {
     pub pod_address_hook: Option<PodAddressHook>,
     pub serving: ServingConfig,
     pub clock: SharedClock,
+}
+
+/// The directories of a process in which upstream's kubelet looks for Docker's credentials.
+#[derive(Debug, Clone)]
+pub struct UserDirs {
+    pub working: PathBuf,
+    pub home: PathBuf,
+}
+
+impl UserDirs {
+    /// A system service has no `HOME`. As in upstream, its working directory then takes that place.
+    pub fn of_process() -> UserDirs {
+        let working = std::env::current_dir().unwrap_or_else(|_| "/".into());
+        UserDirs { home: std::env::var_os("HOME").map_or_else(|| working.clone(), PathBuf::from), working }
+    }
 }
 
 /// The node's capacity. It is configurable because several nodes may share one machine.
@@ -97,10 +114,10 @@ pub struct PodSettings {
     pub static_pod_url_header: BTreeMap<String, Vec<String>>,
     /// Sysctls allowed in addition to the safe ones: names, or prefixes that end in `*`.
     pub allowed_unsafe_sysctls: Vec<String>,
-    /// Maximum number of processes and threads in one pod.
+    /// Maximum number of processes and threads in one pod. Default: an eighth of the machine's, and at least 4,096.
     pub pod_pids_limit: Option<u64>,
     /// Upstream pulls one image at a time by default. Allowing a few prevents a slow registry from blocking
-    /// other pulls.
+    /// other pulls. One namespace can use all but one of them.
     pub max_parallel_image_pulls: NonZeroUsize,
     pub swap_behavior: SwapBehavior,
     /// A container is throttled above this fraction of the way from its memory request to its limit (KEP-2570).

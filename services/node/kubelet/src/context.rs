@@ -4,11 +4,11 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use api_helpers::QosClass;
+use base_net::limiter::KeyedLimiter;
 use base_net::tasks::TaskGroup;
 use k8s_openapi::api::core::v1::Pod;
 use node_runtime::{CriClient, RuntimeFeatures};
 use node_volumes::VolumeManager;
-use tokio::sync::Semaphore;
 
 use crate::admission::ledger::AllocationLedger;
 use crate::cluster::ClusterCache;
@@ -50,14 +50,19 @@ pub struct KubeletContext {
     pub ledger: AllocationLedger,
     pub image_access: ImageAccess,
     pub credential_providers: Vec<CredentialProvider>,
-    /// Limit the number of concurrent image pulls and sandbox creations.
-    pub pull_permits: Semaphore,
-    pub sandbox_start_permits: Semaphore,
+    /// Limit the number of concurrent image pulls and sandbox creations, for which namespaces take turns.
+    pub pull_permits: KeyedLimiter<String>,
+    pub sandbox_start_permits: KeyedLimiter<String>,
 }
 
 /// Maximum number of concurrent sandbox creations. More would only compete for CPU and hit containerd's own
 /// timeouts.
 pub const MAX_CONCURRENT_SANDBOX_STARTS: usize = 16;
+
+/// Returns `total` permits, of which no namespace can hold all. Its pulls may never end, because it chooses the registry.
+pub fn shared_permits(total: usize) -> KeyedLimiter<String> {
+    KeyedLimiter::new(total.saturating_sub(1).max(1)).with_total(total)
+}
 
 impl KubeletContext {
     /// Returns the pod's current IP addresses.

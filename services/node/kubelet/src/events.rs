@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use base_clock::SharedClock;
+use base_net::limiter::{KeyedLimiter, KeyedPermit};
 use base_net::tasks::TaskGroup;
 use k8s_openapi::api::core::v1::{Event, EventSource, ObjectReference, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
@@ -19,8 +20,8 @@ use tokio::sync::mpsc;
 use crate::lifecycle::status::truncate_to_seconds;
 use crate::pod::PodExt;
 
-/// Maximum number of queued events. Further events are dropped and counted.
-const QUEUE_CAPACITY: usize = 256;
+/// Maximum number of queued events, of which one namespace can have half. Further events are dropped and counted.
+const QUEUE_CAPACITY: usize = 512;
 
 /// Maximum number of events remembered for counting repeats.
 const MAX_TRACKED_EVENTS: usize = 1024;
@@ -44,6 +45,9 @@ struct EventKey {
     message: String,
 }
 
+/// An event with its place in the share of its namespace.
+type QueuedEvent = (EventKey, KeyedPermit<String>);
+
 struct RecordedEvent {
     name: String,
     count: i32,
@@ -52,7 +56,8 @@ struct RecordedEvent {
 
 #[derive(Clone)]
 pub struct EventRecorder {
-    queue: mpsc::Sender<EventKey>,
+    queue: mpsc::Sender<QueuedEvent>,
+    shares: KeyedLimiter<String>,
     dropped: std::sync::Arc<AtomicU64>,
 }
 
@@ -60,7 +65,11 @@ impl EventRecorder {
     pub fn start(client: Client, node: String, clock: SharedClock, tasks: &TaskGroup) -> EventRecorder {
         let (queue, receiver) = mpsc::channel(QUEUE_CAPACITY);
         tasks.spawn(write_events(client, node, clock, receiver));
-        EventRecorder { queue, dropped: std::sync::Arc::default() }
+        EventRecorder {
+            queue,
+            shares: KeyedLimiter::fair(QUEUE_CAPACITY),
+            dropped: std::sync::Arc::default(),
+        }
     }
 
     /// Records an event about a pod, or about one of its containers if `field` is set
@@ -100,7 +109,8 @@ impl EventRecorder {
     }
 
     fn send(&self, key: EventKey) {
-        if self.queue.try_send(key).is_err()
+        let permit = self.shares.try_acquire(key.namespace.clone());
+        if permit.is_none_or(|permit| self.queue.try_send((key, permit)).is_err())
             && self.dropped.fetch_add(1, Ordering::Relaxed).is_multiple_of(100)
         {
             tracing::warn!("dropping events: the API server is not accepting them fast enough");
@@ -112,10 +122,10 @@ async fn write_events(
     client: Client,
     node: String,
     clock: SharedClock,
-    mut receiver: mpsc::Receiver<EventKey>,
+    mut receiver: mpsc::Receiver<QueuedEvent>,
 ) {
     let mut recorded: HashMap<EventKey, RecordedEvent> = HashMap::new();
-    while let Some(key) = receiver.recv().await {
+    while let Some((key, _permit)) = receiver.recv().await {
         let now = clock.monotonic();
         let events = Api::<Event>::namespaced(client.clone(), &key.namespace);
 

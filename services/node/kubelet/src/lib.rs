@@ -57,12 +57,13 @@ use base_net::tasks::TaskGroup;
 use futures::future::BoxFuture;
 use node_runtime::{CriClient, CriError};
 use node_volumes::VolumeManager;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 
 pub use config::{
     CrashLoopSettings, KUBELET_VERSION, KubeletConfig, MemoryReservationPolicy, NodeCapacity, PodAddressHook,
-    PodSettings, ServingConfig, SwapBehavior,
+    PodSettings, ServingConfig, SwapBehavior, UserDirs,
 };
+pub use events::{EventRecorder, EventType};
 pub use lenient::WithoutConditions;
 pub use machine::MachineConfig;
 pub use resources::cgroups::CgroupManager;
@@ -203,8 +204,8 @@ impl Kubelet {
                 ledger: Default::default(),
                 image_access,
                 credential_providers,
-                pull_permits: Semaphore::new(config.pods.max_parallel_image_pulls.get()),
-                sandbox_start_permits: Semaphore::new(context::MAX_CONCURRENT_SANDBOX_STARTS),
+                pull_permits: context::shared_permits(config.pods.max_parallel_image_pulls.get()),
+                sandbox_start_permits: context::shared_permits(context::MAX_CONCURRENT_SANDBOX_STARTS),
                 config,
             });
 

@@ -26,7 +26,7 @@ use tokio::time::Instant;
 
 use crate::pod::PodExt;
 
-/// Maximum number of watches. They share one HTTP/2 connection of 576 streams with the node's heartbeat.
+/// Maximum number of watches. They share one HTTP/2 connection, and its limit of streams, with the node's heartbeat.
 /// Further objects are only read at the periodic refresh of volumes.
 const MAX_WATCHES: usize = 256;
 

@@ -58,6 +58,10 @@ const CLEANUP_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// start a thread. With the kernel's lowest default of 32,768 IDs, this leaves twice what 110 shims need.
 const RESERVED_PIDS_PERCENT: u64 = 10;
 
+/// By default, a pod can have this fraction of the machine's process IDs, but at least OpenShift's default.
+const POD_PIDS_DIVISOR: u64 = 8;
+const MIN_DEFAULT_POD_PIDS: u64 = 4096;
+
 /// Node conditions that restrict the admission of new pods.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NodePressure {
@@ -100,6 +104,27 @@ fn tolerates_memory_pressure(pod: &Pod) -> bool {
         .any(|toleration| tolerates(toleration, taint))
 }
 
+/// Returns the maximum number of processes and threads of a new pod.
+pub fn pod_pids_limit(kubelet: &KubeletContext) -> u64 {
+    let of_machine = || stats::node::pids().map_or(0, |pids| pids.capacity / POD_PIDS_DIVISOR);
+    kubelet.config.pods.pod_pids_limit.unwrap_or_else(|| of_machine().max(MIN_DEFAULT_POD_PIDS))
+}
+
+/// Records an Event for each pod that has reached its limit of processes. The pod itself sees only `EAGAIN`.
+fn report_pids_limits(kubelet: &KubeletContext, pods: &PodManager) {
+    for (pod, _) in pods.all() {
+        let cgroup = kubelet.cgroups.pod_path(&pod);
+        let number = |name| kubelet.cgroups.read_number(&cgroup, name);
+        if let Some(limit) =
+            number("pids.max").filter(|limit| *limit > 0 && number("pids.current") >= Some(*limit))
+        {
+            let message =
+                format!("The pod has reached the node's podPidsLimit of {limit} processes and threads");
+            kubelet.events.pod(&pod, None, EventType::Warning, "TooManyProcesses", message);
+        }
+    }
+}
+
 /// Runs the eviction loop. Never returns.
 pub async fn run(kubelet: Arc<KubeletContext>, pods: PodManager) {
     let mut history = ThresholdHistory::default();
@@ -112,6 +137,8 @@ pub async fn run(kubelet: Arc<KubeletContext>, pods: PodManager) {
         {
             tracing::warn!(error = %base_error::chain(&error), "failed to limit the process IDs of all pods");
         }
+
+        report_pids_limits(&kubelet, &pods);
 
         let shortage = observe_signals(&kubelet, &mut history).await;
         // Measuring the pods' storage needs a thread, and thus a process ID.

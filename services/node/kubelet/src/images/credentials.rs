@@ -1,12 +1,15 @@
-//! Selects the entries of a pull secret that match an image. See "Interpretation of config.json" on
-//! kubernetes.io/docs.
+//! Selects the entries of a pull secret, or of the node's own file, that match an image. See "Interpretation of
+//! config.json" on kubernetes.io/docs.
 
 use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
 
 use base64::Engine;
 use k8s_openapi::api::core::v1::Secret;
 use node_runtime::cri::AuthConfig;
 use serde::Deserialize;
+
+use crate::UserDirs;
 
 #[derive(Deserialize)]
 struct DockerConfig {
@@ -38,6 +41,24 @@ pub fn from_secret(secret: &Secret, repository: &str) -> Vec<AuthConfig> {
         None => file(".dockercfg").and_then(|legacy_config| serde_json::from_slice(&legacy_config.0).ok()),
     };
     matching_entries(entries.unwrap_or_default(), repository)
+}
+
+/// Returns the node's own credentials for `repository`, which all pods may use. The first valid file decides.
+///
+/// Upstream: `ReadDockerConfigFile` in `pkg/credentialprovider/config.go`.
+pub fn from_node(kubelet_dir: &Path, user: Option<&UserDirs>, repository: &str) -> Vec<AuthConfig> {
+    let files = |docker_dir: &str, name: &str| {
+        let user_dirs = user
+            .map(|user| [user.working.clone(), user.home.join(docker_dir), Path::new("/").join(docker_dir)]);
+        let dirs = [kubelet_dir.to_owned()].into_iter().chain(user_dirs.into_iter().flatten());
+        let paths: Vec<PathBuf> = dirs.map(|dir| dir.join(name)).collect();
+        paths.into_iter().filter_map(|path| std::fs::read(path).ok())
+    };
+
+    let current =
+        files(".docker", "config.json").find_map(|text| serde_json::from_slice::<DockerConfig>(&text).ok());
+    let legacy = || files("", ".dockercfg").find_map(|text| serde_json::from_slice(&text).ok());
+    matching_entries(current.map(|config| config.auths).or_else(legacy).unwrap_or_default(), repository)
 }
 
 /// Returns the `entries` that match `repository`, the most specific first.
@@ -109,6 +130,35 @@ mod tests {
                 .map(|auth| format!("{}:{}", auth.username, auth.password))
                 .collect();
             assert_eq!(actual.join(" "), expected, "{repository}");
+        }
+    }
+
+    #[test]
+    fn the_nodes_files_are_read_in_the_order_of_upstream() {
+        let root = tempfile::tempdir().unwrap();
+        let user = UserDirs { working: root.path().join("working"), home: root.path().join("home") };
+        let users = |dirs| {
+            Vec::from_iter(
+                from_node(root.path(), dirs, "r.example/app").into_iter().map(|auth| auth.username),
+            )
+        };
+
+        for (file, is_of_user) in [
+            ("home/.dockercfg", true),
+            ("working/.dockercfg", true),
+            (".dockercfg", false),
+            ("home/.docker/config.json", true),
+            ("working/config.json", true),
+            ("config.json", false),
+        ] {
+            let entries = json!({"r.example": {"username": file}});
+            let content = if file.ends_with(".json") { json!({"auths": entries}) } else { entries };
+            let path = root.path().join(file);
+            std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+            std::fs::write(path, content.to_string()).unwrap();
+
+            assert_eq!(users(Some(&user)), [file]);
+            assert_eq!(users(None) != [file], is_of_user, "{file}");
         }
     }
 

@@ -85,12 +85,14 @@ pub async fn pull(kubelet: &KubeletContext, pod: &Pod, image: &str) -> Result<()
     let repository = repository(image);
     let secret_credentials = pod_credentials(kubelet, pod, image).await;
 
-    let mut provider_credentials = Vec::new();
+    let from_files =
+        credentials::from_node(&kubelet.config.root_dir, kubelet.config.user_dirs.as_ref(), &repository);
+    let mut node_credentials: Vec<_> = from_files.into_iter().map(|auth| (auth, None)).collect();
     let mut provider_errors = Vec::new();
     for provider in &kubelet.credential_providers {
         match Box::pin(ask_provider(kubelet, pod, provider, &repository)).await {
             Ok((provided, required)) => {
-                provider_credentials.extend(provided.into_iter().map(|auth| (auth, required.clone())));
+                node_credentials.extend(provided.into_iter().map(|auth| (auth, required.clone())));
             }
             Err(error) => {
                 tracing::warn!(
@@ -108,7 +110,7 @@ pub async fn pull(kubelet: &KubeletContext, pod: &Pod, image: &str) -> Result<()
     // Each attempt is a pair: the credentials to send, and the credentials that later pods need to use the
     // image. The second is `None` for the node's credentials, which every pod may use.
     let mut attempts: Vec<_> = secret_credentials.iter().map(|auth| (Some(auth), Some(auth))).collect();
-    attempts.extend(provider_credentials.iter().map(|(auth, required)| (Some(auth), required.as_ref())));
+    attempts.extend(node_credentials.iter().map(|(auth, required)| (Some(auth), required.as_ref())));
     if attempts.is_empty() {
         attempts.push((None, None));
     }

@@ -302,6 +302,7 @@ async fn config(fleet: &TestFleet, dir: &Path, ca: &Ca) -> KubeletConfig {
         node_name: "n1".into(),
         root_dir: KUBELET_DIR.into(),
         backing_dir: Some(dir.join("kubelet")),
+        user_dirs: None,
         logs_dir: LOGS_DIR.into(),
         client: client.try_into().unwrap(),
         cri_socket: dir.join("containerd.sock"),

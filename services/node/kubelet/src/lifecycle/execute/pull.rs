@@ -13,6 +13,7 @@ use crate::images::{self, ImagePresence, ImageRequest};
 use crate::lifecycle::backoff::RetryBackoff;
 use crate::lifecycle::worker::PodWorker;
 use crate::lifecycle::worker_state::ImageState;
+use crate::pod::PodExt;
 
 /// Returns the images in the order of `requests` if all are present. Otherwise starts the pulls that the
 /// policy allows, records the state under the container's name, and returns `None`.
@@ -83,7 +84,7 @@ async fn pull(kubelet: &KubeletContext, pod: &Pod, container: &str, image: &str)
         kubelet.events.pod(pod, container_field_path(pod, container), kind, reason, message)
     };
     record_event(EventType::Normal, "Pulling", format!("Pulling image \"{image}\""));
-    let _permit = kubelet.pull_permits.acquire().await;
+    let _permit = kubelet.pull_permits.acquire(pod.namespace().to_owned()).await;
     let started = kubelet.config.clock.monotonic();
     images::pull(kubelet, pod, image).await.inspect_err(|message| {
         record_event(EventType::Warning, "Failed", format!("Failed to pull image \"{image}\": {message}"));

@@ -112,15 +112,16 @@ async fn run_sandbox(kubelet: &KubeletContext, pod: &Pod, attempt: u32) -> Resul
             "RuntimeClass handler \"{handler}\" does not support user namespaces, which need containerd 2"
         ));
     }
-    let _permit = kubelet.sandbox_start_permits.acquire().await;
+    let _permit = kubelet.sandbox_start_permits.acquire(pod.namespace().to_owned()).await;
     let created = metrics::time_cgroup_operation("create", || {
-        kubelet.cgroups.create(pod, kubelet.config.pods.pod_pids_limit)
+        kubelet.cgroups.create(pod, Some(crate::eviction::pod_pids_limit(kubelet)))
     })
     .and_then(|()| kubelet.update_qos_weights());
     created.map_err(|error| format!("failed to create the pod's cgroup: {error}"))?;
     let logs = sandbox::log_dir(&kubelet.sandbox_settings.logs, pod);
     std::fs::create_dir_all(&logs).map_err(|error| format!("{}: {error}", logs.display()))?;
     let mut config = config(kubelet, pod, attempt)?;
+    sandbox::check_hostname(&config.hostname)?;
     if !pod.is_host_network() {
         bandwidth::normalize(&mut config.annotations)?;
     }
