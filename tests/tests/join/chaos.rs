@@ -129,7 +129,7 @@ pub fn copies_do_not_leak(fleet: &TestFleet, machine: &TestMachine, agent: &Agen
 /// The host opens more connections to the `kubernetes` Service than the tunnel allows. A pod must still get
 /// one.
 pub fn one_client_cannot_exhaust_the_tunnel(kubectl: &Kubectl, machine: &TestMachine) -> Result<()> {
-    let script = "for _ in {1..450}; do exec {one}<>/dev/tcp/10.96.0.1/443; done; echo; read";
+    let script = "for _ in {1..700}; do exec {one}<>/dev/tcp/10.96.0.1/443; done; echo; read";
     let mut greedy =
         machine.command("bash").args(["-ec", script]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
     greedy.stdout.take().context("no output")?.read_exact(&mut [0])?;

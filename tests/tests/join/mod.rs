@@ -8,6 +8,7 @@ mod continuity;
 mod http_proxy;
 mod layout;
 mod leave;
+mod office;
 mod recovery;
 mod stock;
 mod tokens;

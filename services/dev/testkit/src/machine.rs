@@ -96,11 +96,13 @@ pub async fn write_demo_image(images: &Path) -> Result<()> {
 }
 
 fn spawn_init(netns: &str, name: &str, dir: &Path) -> Result<(Child, i32)> {
-    // `/run` and the CNI directory must not be shared with the host. The rest of the disk can be.
+    // `/run` and the directories that a node changes must not be shared with the host. The rest of the disk can be.
     let script = r#"
         set -e
         mount -t tmpfs tmpfs /run
-        mkdir -p /run/netns /run/lock /var/lib/cni
+        mkdir -p /run/netns /run/lock /var/lib/cni /var/lib/kubelet /etc/containerd/certs.d
+        mount -t tmpfs tmpfs /var/lib/kubelet
+        mount -t tmpfs tmpfs /etc/containerd/certs.d
         mount --bind "$1" /var/lib/cni
         hostname "$0"
         echo here

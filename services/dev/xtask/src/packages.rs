@@ -51,10 +51,11 @@ const SERVER_LIBRARIES: &[RequiredPackage] = &[
     ("/usr/share/doc/libevent-2.1-7", "libevent-2.1-7"),
 ];
 
-/// Puts the programs of Prometheus, HAProxy and PgBouncer in `target/tools/PACKAGE/bin`.
+/// Puts the programs of Prometheus, the registry, HAProxy and PgBouncer in `target/tools/PACKAGE/bin`.
 pub fn extract_servers(target: &Path) -> Result<()> {
     install(SERVER_LIBRARIES)?;
     tools::from_debian(target, "prometheus", "prometheus", "bin/prom*")?;
+    tools::from_debian(target, "docker-registry", "docker-registry", "bin/docker-registry")?;
     tools::from_debian(target, "haproxy", "haproxy", "sbin/haproxy")?;
     tools::from_debian(target, "pgbouncer", "pgbouncer", "sbin/pgbouncer").map(drop)
 }

@@ -15,7 +15,7 @@ const COPIED_NODE_BINARY: &str = "/usr/local/bin/roadstead-node";
 const PACKAGES: [(&str, &str); 7] = [
     ("containerd", "bin/containerd"),
     ("runc", "sbin/runc"),
-    ("containernetworking-plugins", "lib/cni/bridge"),
+    ("containernetworking-plugins", "lib/cni/ptp"),
     ("nftables", "sbin/nft"),
     ("iptables", "sbin/iptables"),
     ("iproute2", "bin/ip"),
@@ -27,15 +27,32 @@ const PACKAGES: [(&str, &str); 7] = [
 /// [`PACKAGES`], but a machine can join without them.
 const VOLUME_PACKAGES: [&str; 2] = ["nfs-common", "e2fsprogs"];
 
+const SYSCTL_FILE: &str = "/etc/sysctl.d/60-roadstead-node.conf";
+
+/// The kernel settings of upstream's kubelet (`setupKernelTunables` in `pkg/kubelet/cm`).
+const KERNEL_SETTINGS: [(&str, &str); 6] = [
+    ("vm/overcommit_memory", "1"),
+    ("vm/panic_on_oom", "0"),
+    ("kernel/panic", "10"),
+    ("kernel/panic_on_oops", "1"),
+    ("kernel/keys/root_maxkeys", "1000000"),
+    ("kernel/keys/root_maxbytes", "25000000"),
+];
+
 /// Checks that a service can be installed, and installs the missing packages. Call it before joining.
 pub fn prepare(data_dir: &Path) -> Result<()> {
     crate::check_requirements()?;
     crate::check_plain_path(&std::path::absolute(data_dir)?)?;
 
     let is_installed = |file: &str| {
-        // Docker's packages put runc in `bin`.
-        let files = [file.to_owned(), file.replace("sbin/", "bin/")];
-        ["/usr", "/usr/local"]
+        // Docker's packages put runc in `bin`, and others have the CNI plug-ins in `/usr/libexec` or `/opt`.
+        let files = [
+            file.to_owned(),
+            file.replace("sbin/", "bin/"),
+            file.replace("lib/cni/", "libexec/cni/"),
+            file.replace("lib/cni/", "cni/bin/"),
+        ];
+        ["/usr", "/usr/local", "/opt"]
             .iter()
             .any(|prefix| files.iter().any(|file| Path::new(prefix).join(file).exists()))
     };
@@ -75,11 +92,67 @@ pub fn start(config: &Path, data_dir: &Path) -> Result<String> {
         run(Command::new("ln").arg("-sf").arg(&binary).arg(COPIED_BINARY))?;
     }
 
+    let note = stop_unused_containerd();
+    if is_only_a_node(Path::new("/")) {
+        set_kernel_settings()?;
+    }
+
     crate::write_public(&unit_file(), &unit_text(&binary, config, data_dir))?;
     for arguments in [&["daemon-reload"][..], &["enable", UNIT], &["restart", UNIT]] {
         run(Command::new("systemctl").args(arguments))?;
     }
-    Ok(format!("{UNIT} is running, and starts at boot; `journalctl -u {UNIT}` shows its log"))
+    Ok(format!("{UNIT} is running, and starts at boot; `journalctl -u {UNIT}` shows its log{note}"))
+}
+
+/// Stops the service of containerd's package, so that the node's own containerd can have the usual socket. Returns a
+/// note for the user if it stays.
+fn stop_unused_containerd() -> &'static str {
+    let succeeds = |program: &str, arguments: &[&str]| {
+        Command::new(program).args(arguments).output().ok().filter(|output| output.status.success())
+    };
+    if succeeds("systemctl", &["is-active", "containerd.service"]).is_none() {
+        return "";
+    }
+
+    // Each client has a namespace once it has pulled an image. Docker needs the service even before that.
+    let is_unused = succeeds("systemctl", &["is-active", "docker.service", "docker.socket"]).is_none()
+        && succeeds("ctr", &["namespaces", "list", "--quiet"]).is_some_and(|output| output.stdout.is_empty());
+    if is_unused && succeeds("systemctl", &["disable", "--now", "containerd.service"]).is_some() {
+        return "";
+    }
+    "\nanother program uses this machine's containerd, so it keeps running, and /run/containerd/containerd.sock does not \
+     show the node's containers"
+}
+
+/// Returns true if the machine below `root` has its own kernel, and no other role. An oops must not reboot a cell.
+fn is_only_a_node(root: &Path) -> bool {
+    // Only the initial network namespace has this setting, so a container lacks it.
+    let has_own_kernel = root.join("proc/sys/net/core/netdev_max_backlog").exists();
+    let enabled =
+        crate::entry_names(&root.join("etc/systemd/system/multi-user.target.wants")).unwrap_or_default();
+    has_own_kernel && enabled.iter().all(|unit| unit == UNIT || !unit.starts_with("roadstead-"))
+}
+
+/// Applies [`KERNEL_SETTINGS`], and stores them for the next boot.
+fn set_kernel_settings() -> Result<()> {
+    let mut text =
+        "# Written by `roadstead node join --install`. A file with a later name can override these.\n"
+            .to_owned();
+    for (key, value) in KERNEL_SETTINGS {
+        text += &format!("{} = {value}\n", key.replace('/', "."));
+    }
+    crate::write_public(Path::new(SYSCTL_FILE), &text)?;
+
+    // The node also works without them.
+    if let Err(error) = run(Command::new("/lib/systemd/systemd-sysctl")
+        .args(KERNEL_SETTINGS.map(|(key, _)| format!("--prefix=/{key}"))))
+    {
+        tracing::warn!(
+            error = format!("{error:#}"),
+            "failed to apply {SYSCTL_FILE}; it applies from the next boot"
+        );
+    }
+    Ok(())
 }
 
 /// Removes the service of a node that has left. Does nothing if there is no service for `data_dir`.
@@ -88,6 +161,7 @@ pub fn remove(data_dir: &Path) -> Result<()> {
     if base_files::read_text(&unit_file())?.is_some_and(|unit| unit.contains(&marker)) {
         run(Command::new("systemctl").args(["disable", "--now", UNIT]))?;
         std::fs::remove_file(unit_file()).with_context(|| format!("failed to remove {UNIT}"))?;
+        base_files::remove_if_present(Path::new(SYSCTL_FILE))?;
     }
     Ok(())
 }
@@ -124,4 +198,24 @@ WantedBy=multi-user.target
 ",
         config.display()
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn kernel_settings_change_only_on_a_machine_that_is_only_a_node() {
+        let root = tempfile::tempdir().unwrap();
+        for (file, expected) in [
+            ("etc/systemd/system/multi-user.target.wants/roadstead-node.service", false),
+            ("proc/sys/net/core/netdev_max_backlog", true),
+            ("etc/systemd/system/multi-user.target.wants/roadstead-cell.service", false),
+        ] {
+            let path = root.path().join(file);
+            std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+            std::fs::write(path, "").unwrap();
+            assert_eq!(is_only_a_node(root.path()), expected, "{file}");
+        }
+    }
 }

@@ -87,7 +87,7 @@ pub struct JoinArgs {
     /// Name of the node. Default: the machine's host name
     #[arg(long)]
     pub name: Option<String>,
-    /// HTTP proxy for connecting to the cluster, as http://USER:PASSWORD@HOST:PORT
+    /// HTTP proxy for connecting to the cluster and for image pulls, as http://USER:PASSWORD@HOST:PORT
     #[arg(long, env = "ROADSTEAD_PROXY", hide_env_values = true, value_name = "URL")]
     pub proxy: Option<node_agent::HttpProxy>,
     /// Directory for the node's credentials and state

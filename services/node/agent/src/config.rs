@@ -32,6 +32,9 @@ pub struct NodeConfig {
     /// The HTTP proxy through which to reach the server.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub proxy: Option<HttpProxy>,
+    /// `HTTPS_PROXY`, `HTTP_PROXY` and `NO_PROXY` for image pulls, as they were at the join. Default: `proxy`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub pull_proxy: BTreeMap<String, String>,
     /// Credentials for obtaining the node's first identity.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bootstrap: Option<BootstrapConfig>,
@@ -198,9 +201,9 @@ pub struct TaintConfig {
     pub effect: String,
 }
 
-/// Where Debian's package puts the plug-ins.
+/// Returns the directory in which this machine has the CNI plug-ins.
 pub fn default_cni_bin_dir() -> PathBuf {
-    PathBuf::from("/usr/lib/cni")
+    node_network::cni::find_plugins(Path::new("/"))
 }
 fn default_kubelet_port() -> u16 {
     10250
@@ -222,6 +225,7 @@ impl NodeConfig {
             server: server.into(),
             tls_server_name: None,
             proxy: None,
+            pull_proxy: BTreeMap::new(),
             bootstrap: None,
             node_ip: None,
             node_ipv6: None,

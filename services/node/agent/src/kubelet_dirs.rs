@@ -3,6 +3,7 @@
 //! The files stay in the data directory. An update from 0.1.0 therefore moves nothing, and the containers that mount the
 //! old paths, as well as an agent that is rolled back, see the same files and mounts.
 
+use std::io;
 use std::path::{Path, PathBuf};
 
 use node_network::stock_paths::{self, KUBELET_DIR, LOGS_DIR};
@@ -12,6 +13,9 @@ use crate::config::{AgentError, NodeConfig};
 
 /// Entries that only a kubelet or kubeadm creates in the kubelet's directory.
 const KUBELET_FILES: [&str; 3] = ["pod-resources", "cpu_manager_state", "config.yaml"];
+
+/// The node's pull credentials, which a machine's owner or user data may have written before the join.
+const CREDENTIAL_FILES: [&str; 2] = ["config.json", ".dockercfg"];
 
 /// Returns the directory that is mounted on [`KUBELET_DIR`].
 pub fn backing_dir(config: &NodeConfig) -> PathBuf {
@@ -50,11 +54,25 @@ pub fn check(config: &NodeConfig) -> Result<(), AgentError> {
 pub fn mount(config: &NodeConfig) -> Result<(), AgentError> {
     check(config)?;
     if hides_files(config) {
+        for name in CREDENTIAL_FILES {
+            let path = Path::new(KUBELET_DIR).join(name);
+            move_file(&path, &backing_dir(config)).map_err(|cause| AgentError::StockPath { path, cause })?;
+        }
+    }
+    if hides_files(config) {
         warn!(dir = %backing_dir(config).display(), "the kubelet's directory hides the files in {KUBELET_DIR}");
     }
     own_and_stock_paths(config).into_iter().try_for_each(|(own, path)| {
         stock_paths::mirror_dir(&own, &path).map_err(|cause| AgentError::StockPath { path, cause })
     })
+}
+
+/// Moves `file` into `dir`, if it exists. A hidden copy would return after its owner has deleted the visible one.
+fn move_file(file: &Path, dir: &Path) -> io::Result<()> {
+    let (Ok(content), Some(name)) = (std::fs::read(file), file.file_name()) else { return Ok(()) };
+    std::fs::create_dir_all(dir)?;
+    base_files::replace_private(&dir.join(name), &content)?;
+    std::fs::remove_file(file)
 }
 
 /// Undoes [`mount`]. Failures are logged.

@@ -150,6 +150,8 @@ fn remove_files(config: &NodeConfig) -> Result<(), AgentError> {
     for (own, stock) in run::cni_dirs(config) {
         check_removal(stock, stock_paths::unmount_dir(&own, stock))?;
     }
+    let registries = Path::new(stock_paths::REGISTRIES_DIR);
+    check_removal(registries, stock_paths::unmount_dir(&crate::registries::own_dir(config), registries))?;
     remove_dataplane_files(config)?;
     for dir in DIRS_TO_REMOVE.map(|name| config.data_dir.join(name)) {
         // Stops at a mount: a volume that would not unmount keeps its data.

@@ -22,6 +22,7 @@ mod local_machine;
 mod lock;
 mod network;
 mod node_settings;
+mod registries;
 mod resolvers;
 mod run;
 pub mod simulated;

@@ -98,7 +98,7 @@ impl NodeSettings {
                 serde_json::from_value(machine).map_err(|cause| file_error(&config.data_dir, cause))?;
             config.machine = Some(machine);
         }
-        let dir = config.data_dir.join("certs.d");
+        let dir = crate::registries::own_dir(config);
         for (name, text) in self.registry_files(&dir) {
             let path = dir.join(name);
             write_private(&path, &text).map_err(|cause| file_error(&path, cause))?;

@@ -29,6 +29,7 @@ use crate::local_machine;
 use crate::lock::DataDirLock;
 use crate::network;
 use crate::network::settings::NetworkSettings;
+use crate::registries;
 use crate::resolvers::ResolvConf;
 use crate::update::{self, AgentLaunch, AgentUpdater};
 
@@ -38,6 +39,8 @@ const CONTAINER_GRACE: Duration = Duration::from_secs(5);
 pub(crate) const COMPONENT_STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval between checks that the stock path still leads to containerd, which has a new socket after each start.
 const STOCK_SOCKET_INTERVAL: Duration = Duration::from_secs(1);
+/// The same while another program has that path. Each check connects to it.
+const TAKEN_SOCKET_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Runs a node until `stop` is canceled, then stops its components. Pods, containerd and the dataplane keep running
 /// unless `stop_containers_on_exit` is set. `on_ready` is called with the node's address once the node has been
@@ -365,6 +368,8 @@ pub(crate) fn containerd_config(config: &NodeConfig) -> ContainerdConfig {
         socket: state.join("containerd.sock"),
         state: state.join("state"),
         config_file: config.data_dir.join("containerd.toml"),
+        registries_dir: registries::own_dir(config),
+        environment: registries::environment(config, &registries::proxy_from_env()),
         log_file: config.data_dir.join("containerd.log"),
         cni_conf_dir: network::conf_dir(config),
         cni_bin_dir: config.cni_bin_dir.clone(),
@@ -378,7 +383,12 @@ pub(crate) async fn start_containerd(
     tasks: &TaskGroup,
 ) -> Result<Containerd, AgentError> {
     let cni_bin_dir = mount_cni_dirs(config);
-    Ok(Containerd::start(ContainerdConfig { cni_bin_dir, ..containerd_config(config) }, tasks).await?)
+    let registries_dir = registries::mount(config);
+    Ok(Containerd::start(
+        ContainerdConfig { cni_bin_dir, registries_dir, ..containerd_config(config) },
+        tasks,
+    )
+    .await?)
 }
 
 /// Returns the node's CNI configuration directory and its plug-in directory, each with its stock path.
@@ -428,17 +438,21 @@ fn mount_cni_dirs(config: &NodeConfig) -> PathBuf {
     }
 }
 
-/// Keeps containerd's socket available at its stock path. Returns if the path cannot be used.
+/// Keeps containerd's socket available at its stock path, whenever no other program serves that.
 async fn link_stock_socket(socket: PathBuf) {
     let stock = Path::new(stock_paths::CONTAINERD_SOCKET);
+    let mut has_warned = false;
     loop {
         match stock_paths::link_socket(&socket, stock).await {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                return warn!(
-                    error = %base_error::chain(&error),
-                    "failed to provide {}; the machine may have a containerd of its own",
-                    stock.display()
-                );
+                if !std::mem::replace(&mut has_warned, true) {
+                    warn!(
+                        error = %base_error::chain(&error),
+                        "failed to provide {}; the machine may have a containerd of its own",
+                        stock.display()
+                    );
+                }
+                tokio::time::sleep(TAKEN_SOCKET_INTERVAL).await;
             }
             _ => tokio::time::sleep(STOCK_SOCKET_INTERVAL).await,
         }
@@ -520,6 +534,8 @@ fn kubelet_config(
         node_name: config.name.clone(),
         root_dir: stock_paths::KUBELET_DIR.into(),
         backing_dir: Some(kubelet_dirs::backing_dir(config)),
+        // A local node must not offer the credentials of the host's user to a cluster.
+        user_dirs: (!config.own_namespaces).then(node_kubelet::UserDirs::of_process),
         logs_dir: stock_paths::LOGS_DIR.into(),
         client,
         cri_socket: containerd.socket().to_path_buf(),

@@ -1,7 +1,7 @@
 //! Connects through an HTTP proxy with `CONNECT` (RFC 9110, 9.3.6) and optional Basic authentication. TLS to
 //! the cluster runs inside the tunnel, so the proxy cannot read or change the traffic.
 //!
-//! Not here: image pulls, for which containerd reads `HTTPS_PROXY` from the agent's environment.
+//! Not here: image pulls, for which the agent passes the proxy to containerd.
 
 use std::error::Error;
 use std::str::FromStr;

@@ -4,7 +4,7 @@
 //! without it a container blocks once its pipe is full. Containers also outlive containerd, because their shims are
 //! separate processes. To remove the pods as well, stop them first and then call [`crate::clean_up_runtime()`].
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -14,6 +14,7 @@ use base_backoff::ExponentialBackoff;
 use base_net::tasks::TaskGroup;
 use futures::future::BoxFuture;
 use nix::unistd::Pid;
+use sha2::{Digest, Sha256};
 use tempfile::NamedTempFile;
 use tokio::process::{Child, Command};
 use tokio::sync::watch;
@@ -72,9 +73,12 @@ pub struct ContainerdConfig {
     pub state: PathBuf,
     /// The socket that clients connect to.
     pub socket: PathBuf,
-    /// Path of the generated configuration. Registry mirrors and CAs are read from
-    /// `certs.d/<host>/hosts.toml` in the same directory.
+    /// Path of the generated configuration.
     pub config_file: PathBuf,
+    /// Directory of the registries' mirrors and CAs, in `<host>/hosts.toml`.
+    pub registries_dir: PathBuf,
+    /// Variables that containerd gets in addition to this process's own, such as `HTTPS_PROXY`.
+    pub environment: BTreeMap<String, String>,
     pub log_file: PathBuf,
     pub cni_conf_dir: PathBuf,
     pub cni_bin_dir: PathBuf,
@@ -316,9 +320,16 @@ fn try_overlay(root: &Path) -> io::Result<()> {
 fn render_config(config: &ContainerdConfig, capabilities: HostCapabilities) -> String {
     let quoted = |path: &Path| serde_json::Value::from(path.display().to_string()).to_string();
     let snapshotter = capabilities.snapshotter();
+    // A change of the text restarts containerd. The variables may hold a password.
+    let environment = match config.environment.is_empty() {
+        true => String::new(),
+        false => {
+            format!("# Environment: {}\n", hex::encode(Sha256::digest(format!("{:?}", config.environment))))
+        }
+    };
     format!(
         r#"# Written by the node agent at every start; changes are lost.
-version = 2
+{environment}version = 2
 root = {root}
 state = {state}
 disabled_plugins = ["io.containerd.snapshotter.v1.aufs", "io.containerd.snapshotter.v1.btrfs", "io.containerd.snapshotter.v1.devmapper", "io.containerd.snapshotter.v1.zfs", "io.containerd.tracing.processor.v1.otlp", "io.containerd.internal.v1.tracing"]
@@ -381,13 +392,17 @@ disabled_plugins = ["io.containerd.snapshotter.v1.aufs", "io.containerd.snapshot
         opt = quoted(&config.root.join("opt")),
         architecture = crate::images::architecture(),
         handlers = render_handler_sections(&config.search_path),
-        registries = quoted(&config.config_file.with_file_name("certs.d")),
+        registries = quoted(&config.registries_dir),
         restrict = capabilities.restrict_oom_score_adj,
-        // containerd loads AppArmor profiles with apparmor_parser, which a minimal machine lacks.
-        no_apparmor = !Path::new("/sbin/apparmor_parser").exists(),
+        no_apparmor = !has_apparmor_parser(),
         cni_bin = quoted(&config.cni_bin_dir),
         cni_conf = quoted(&config.cni_conf_dir),
     )
+}
+
+/// containerd loads AppArmor profiles with this program, which a minimal machine lacks.
+pub(crate) fn has_apparmor_parser() -> bool {
+    Path::new("/sbin/apparmor_parser").exists()
 }
 
 /// Returns the `config.toml` sections for the [`OPTIONAL_RUNTIME_HANDLERS`] that are installed on this
@@ -414,7 +429,11 @@ fn spawn(config: &ContainerdConfig) -> Result<DaemonProcess, ContainerdError> {
         log.try_clone().map_err(|cause| ContainerdError::Path { path: config.log_file.clone(), cause })?;
     let mut command = Command::new("containerd");
     // The shims look for runc in `PATH`, and the user's own `PATH` may not include it.
-    command.arg("--config").arg(&config.config_file).env("PATH", &config.search_path);
+    command
+        .arg("--config")
+        .arg(&config.config_file)
+        .envs(&config.environment)
+        .env("PATH", &config.search_path);
     command.stdin(Stdio::null()).stdout(log).stderr(stderr_log);
     // Use a separate process group, so that Ctrl-C reaches only the agent.
     command.process_group(0);
@@ -547,6 +566,8 @@ mod tests {
             state: "/run/n1".into(),
             socket: "/run/n1/containerd.sock".into(),
             config_file: "/data/config.toml".into(),
+            registries_dir: "/data/certs.d".into(),
+            environment: BTreeMap::new(),
             log_file: "/data/containerd.log".into(),
             cni_conf_dir: "/data/cni".into(),
             cni_bin_dir: "/usr/lib/cni".into(),

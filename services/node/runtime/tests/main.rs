@@ -24,6 +24,8 @@ fn config(dir: &Path) -> ContainerdConfig {
         state: dir.join("state"),
         socket: dir.join("containerd.sock"),
         config_file: dir.join("config.toml"),
+        registries_dir: dir.join("certs.d"),
+        environment: Default::default(),
         log_file: dir.join("containerd.log"),
         cni_conf_dir: dir.join("cni"),
         cni_bin_dir: "/usr/lib/cni".into(),
