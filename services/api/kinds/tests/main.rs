@@ -56,6 +56,7 @@ const ACCESSOR_FUNCTIONS: &[&str] =
 const OTHER_FORMATS: &[&str] = &[
     "api/scheduling/src/configuration/", // KubeSchedulerConfiguration
     "api/schema/",                       // OpenAPI documents
+    "node/agent/src/registries.rs",      // environment variables
     "node/kubelet/src/stats/",           // the kubelet's summary API
     "node/network/",                     // CNI configuration and network links
     "node/proxy/src/affinity.rs",        // the output of `nft --json`

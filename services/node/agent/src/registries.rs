@@ -50,9 +50,11 @@ fn copy_missing(own: &Path, stock: &Path) -> io::Result<()> {
         std::fs::create_dir(&draft)?;
         for file in registry.path().read_dir()? {
             let file = file?;
-            std::fs::copy(file.path(), draft.join(file.file_name()))?;
+            let copy = draft.join(file.file_name());
+            std::fs::copy(file.path(), &copy)?;
+            std::fs::File::open(copy)?.sync_all()?;
         }
-        std::fs::rename(draft, target)?;
+        base_files::rename_durably(&draft, &target)?;
     }
     Ok(())
 }
