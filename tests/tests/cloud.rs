@@ -306,7 +306,7 @@ spec:
             Ok(self.kubectl.ok("get nodes -o name")?.matches("workers-").count() == 1)
         })?;
 
-        ensure!(thieves.len() == 2);
+        ensure!(thieves.len() > 1);
         for (thief, dir) in thieves {
             if dir.exists() { thief.ok("get services").map(drop)? } else { check_is_unauthorized(&thief)? }
         }

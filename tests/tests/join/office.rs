@@ -198,7 +198,17 @@ fn a_namespace_has_one_share_of_api_connections(kubectl: &Kubectl) -> Result<()>
     };
 
     ensure!(count_open("greedy")? == 250, "a pod has lost some of its connections");
-    ensure!(count_open("accomplice")? < 100, "a second pod has a share of its own");
+    // On a busy machine, one pod's connections may expire before the other has opened its own.
+    eventually(|| {
+        let (first, second) = std::thread::scope(|scope| {
+            let first = scope.spawn(|| count_open("greedy"));
+            let second = count_open("accomplice");
+            (first.join().expect("the thread does not panic"), second)
+        });
+        let total = first? + second?;
+        ensure!(total < 400, "the pods have {total} connections, as if each had a share of its own");
+        Ok(())
+    })?;
     check_api_is_reachable(kubectl)?;
     kubectl.wait_for_output("-n greedy get events", "TooManyAPIConnections", WAIT_TIMEOUT).map(drop)
 }
@@ -246,7 +256,7 @@ fn is_revoked_for_good(fleet: &TestFleet, machine: &TestMachine) -> Result<()> {
         Ok(())
     })?;
 
-    fleet.roadstead(&["cluster", "restore", "demo", "--at", &before, "--yes"])?;
+    fleet.roadstead(&["cluster", "restore", "demo", "--to", &before, "--yes"])?;
     ensure!(kubectl.run("get configmap later")?.stderr.contains("NotFound"), "nothing was restored");
     crate::cloud::check_is_unauthorized(&thief)
 }

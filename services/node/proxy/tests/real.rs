@@ -342,7 +342,8 @@ fn only_local_services_remain_while_another_proxy_runs() {
 #[ignore = "needs root; run `cargo xtask test --system`"]
 fn a_second_service_for_the_dns_pods_reaches_the_built_in_server() {
     let lab = ProxyLab::start();
-    lab.proxy.set_dns_listener(Some("192.0.2.1:7443".parse().unwrap()));
+    // The test's UDP server listens on all addresses, so it answers from that of the pod's link.
+    lab.proxy.set_dns_listener(Some("10.244.1.1:7443".parse().unwrap()));
     for (namespace, address) in [("kube-system", "10.96.0.53"), ("other", "10.96.0.54")] {
         let ports = json!([{"port": 53, "protocol": "UDP"}, {"name": "tcp", "port": 53}]);
         let spec = json!({"clusterIP": address, "selector": {"k8s-app": "kube-dns"}, "ports": ports});

@@ -123,9 +123,10 @@ async fn a_node_is_revoked_only_if_all_cells_enforce_it(site: &mut Site) {
     let revoke =
         async |node| fixture.send("POST", &format!("{RED}/clusters/demo/nodes/{node}/revoke"), None).await;
 
-    // The fake cell does not know the first query yet, like one of an older release.
+    // The fake cell knows no query at first, like one of an older release.
+    let refused = revoke("a").await.expect_status(409);
+    assert!(refused.text("detail").contains("cannot revoke a node until"), "{refused:?}");
     cell.set_query_response(RevokeNodeQuery::NAME, "true".to_owned());
-    revoke("a").await.expect_status(409);
     cell.set_query_response(NodeRevocationSupportQuery::NAME, "null".to_owned());
     revoke("a").await.expect_status(204);
     cell.set_query_response(RevokeNodeQuery::NAME, "false".to_owned());

@@ -6,7 +6,8 @@ use dev_netlab::NetnsHost;
 use node_network::firewall::{self, PodTraffic, Reachability};
 
 const API: &str = "10.0.0.4:7443";
-const DNS: &str = "udp 10.0.0.4:5353";
+/// The test's server listens on all addresses, so it answers from that of the pod's link.
+const DNS: &str = "udp 10.244.0.1:5353";
 const OUTSIDE: &str = "10.0.0.1:80";
 
 struct Lab {
@@ -31,7 +32,7 @@ impl Lab {
             pod_ranges: vec!["10.244.0.0/16".parse().unwrap(), "fd52:10:244::/56".parse().unwrap()],
             is_forwarded: true,
             api: API.parse().unwrap(),
-            dns: "10.0.0.4:5353".parse().unwrap(),
+            dns: "10.244.0.1:5353".parse().unwrap(),
         };
         Lab { outside, node, pod, traffic }
     }

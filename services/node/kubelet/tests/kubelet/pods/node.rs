@@ -103,7 +103,8 @@ impl TestNode {
         config.capacity.memory_bytes = 4 << 30;
         config.pods.swap_behavior = serde_json::from_value(json!("LimitedSwap")).unwrap();
         config.pods.pod_pids_limit = Some(500);
-        config.pods.max_parallel_image_pulls = 3.try_into().unwrap();
+        // The namespace of the scenarios can use three of them.
+        config.pods.max_parallel_image_pulls = 4.try_into().unwrap();
         config.pods.image_credential_provider_config = Some(dir.join("providers.yaml"));
         config.pods.image_credential_provider_bin_dir = Some("/bin".into());
 
