@@ -65,9 +65,11 @@ impl NodeObjects {
     }
 
     fn plan(&self) -> StepCosts {
-        let steps: [(&str, fn(&NodeObjects)); 3] =
-            [("proxy", Self::plan_proxy), ("DNS", Self::plan_dns), ("policy", Self::plan_policy)];
-        steps.into_iter().map(|(name, step)| (name.to_owned(), Cost::of(|| step(self)))).collect()
+        vec![
+            ("proxy".to_owned(), Cost::of(|| self.plan_proxy())),
+            ("DNS".to_owned(), Cost::of(|| self.plan_dns())),
+            ("policy".to_owned(), Cost::of(|| self.plan_policy())),
+        ]
     }
 
     fn plan_proxy(&self) {
