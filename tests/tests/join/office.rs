@@ -1,7 +1,8 @@
 //! Tests a machine in a company's network, with a proxy, a private registry, a default-deny firewall and a greedy
 //! namespace. At the end, the machine is revoked.
 
-use std::io::{BufRead, BufReader, Read, Write};
+use std::fs::File;
+use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
 use std::net::TcpStream;
 use std::process::{Child, Stdio};
 
@@ -189,28 +190,46 @@ fn followed_logs_leave_room_for_others(kubectl: &Kubectl) -> Result<()> {
 /// One pod opens 250 connections, as some operators do for their watches. A second one tries to take the rest.
 fn a_namespace_has_one_share_of_api_connections(kubectl: &Kubectl) -> Result<()> {
     run_pod(kubectl, "greedy", "accomplice", DEMO_IMAGE)?;
-    // The API server waits ten seconds for the TLS handshake.
-    let script = "for i in $(seq 250); do nc 10.96.0.1 443 -e cat & done >/dev/null 2>&1
-        sleep 1; pidof cat | wc -w";
-    let count_open = |pod| -> Result<usize> {
-        let mut command = kubectl.command(&["-n", "greedy", "exec", pod, "--", "sh", "-c", script]);
-        Ok(stdout_of(&mut command)?.trim().parse()?)
+    let networks = [pod_network(kubectl, "greedy")?, pod_network(kubectl, "accomplice")?];
+    let count_open = |streams: &[TcpStream]| {
+        let is_open = |stream: &&TcpStream| {
+            stream.peek(&mut [0]).is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
+        };
+        streams.iter().filter(is_open).count()
     };
 
-    ensure!(count_open("greedy")? == 250, "a pod has lost some of its connections");
-    // On a busy machine, one pod's connections may expire before the other has opened its own.
+    // The API server waits ten seconds for the TLS handshake, so a busy machine may need another attempt.
     eventually(|| {
-        let (first, second) = std::thread::scope(|scope| {
-            let first = scope.spawn(|| count_open("greedy"));
-            let second = count_open("accomplice");
-            (first.join().expect("the thread does not panic"), second)
-        });
-        let total = first? + second?;
-        ensure!(total < 400, "the pods have {total} connections, as if each had a share of its own");
+        let streams = [connect_to_api(&networks[0], 250)?, connect_to_api(&networks[1], 250)?];
+        std::thread::sleep(std::time::Duration::from_secs(2));
+        let open = streams.each_ref().map(|streams| count_open(streams));
+        ensure!(open == [250, 70], "the pods have {open:?} of the namespace's 320 connections");
         Ok(())
     })?;
     check_api_is_reachable(kubectl)?;
     kubectl.wait_for_output("-n greedy get events", "TooManyAPIConnections", WAIT_TIMEOUT).map(drop)
+}
+
+/// Opens the network namespace of a pod in the namespace `greedy`.
+fn pod_network(kubectl: &Kubectl, pod: &str) -> Result<File> {
+    let wanted = kubectl.ok(&format!("-n greedy exec {pod} -- readlink /proc/self/ns/net"))?;
+    let mut links = std::fs::read_dir("/proc")?.flatten().map(|process| process.path().join("ns/net"));
+    let link = links.find(|link| link.read_link().is_ok_and(|target| target.as_os_str() == wanted.trim()));
+    Ok(File::open(link.context("no process is in the pod's network")?)?)
+}
+
+/// Opens connections to the `kubernetes` Service from a pod's network. A process for each would be too slow.
+fn connect_to_api(network: &File, count: usize) -> Result<Vec<TcpStream>> {
+    let connect = || {
+        nix::sched::setns(network, nix::sched::CloneFlags::CLONE_NEWNET)?;
+        let open = |_| -> Result<TcpStream> {
+            let stream = TcpStream::connect("10.96.0.1:443")?;
+            stream.set_nonblocking(true)?;
+            Ok(stream)
+        };
+        (0..count).map(open).collect()
+    };
+    std::thread::scope(|scope| scope.spawn(connect).join().expect("the thread does not panic"))
 }
 
 fn pods_pass_the_firewall(kubectl: &Kubectl, machine: &TestMachine) -> Result<()> {
