@@ -54,7 +54,7 @@ pub struct AwsConfig {
     /// rules of `security_group_ids` can refer to it.
     #[serde(default)]
     pub balancer_security_group_id: Option<String>,
-    /// The ID of an AMI with Debian 12, such as that of `cargo xtask image`.
+    /// The ID of an AMI with Debian 12 or 13, such as that of `cargo xtask image`.
     pub image_id: String,
     /// The EC2 instance types that node pools may use. The first is the default.
     pub machine_types: Vec<String>,

@@ -50,7 +50,7 @@ pub struct OpenStackConfig {
     pub zones: Vec<String>,
     /// Cinder's availability zone for all volumes. Default: the one with the name of the machine's zone.
     pub volume_zone: Option<String>,
-    /// The ID of a Debian 12 image in Glance, which every project must be able to use.
+    /// The ID of an image of Debian 12 or 13 in Glance, which every project must be able to use.
     pub image_id: String,
     /// The names of the flavors that node pools may use. The first is the default.
     pub machine_types: Vec<String>,

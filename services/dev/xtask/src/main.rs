@@ -111,8 +111,11 @@ enum XtaskCommand {
     },
     /// Build the release files: stripped binaries, a Debian package, an OCI image, the clients and checksums
     Dist,
-    /// Build the disk image of cloud machines: Debian 12 with cloud-init and a node's packages. Needs root
-    Image,
+    /// Build the disk image of cloud machines: Debian 13 with cloud-init and a node's packages. Needs root
+    Image {
+        #[command(flatten)]
+        runtime: Option<image::RuntimeFiles>,
+    },
     /// Build only the release files that tenants download: the CLI, the Terraform provider and the module
     Clients,
     /// Check that dependencies between planes go in the allowed direction
@@ -176,7 +179,7 @@ fn execute(task: XtaskCommand) -> Result<()> {
         XtaskCommand::TestVm { package } => test_run::test_in_vm(package),
         XtaskCommand::TestUpgrade { from } => test_run::test_upgrade(&from),
         XtaskCommand::TestBoot => image::test_boot(),
-        XtaskCommand::Image => image::build().map(drop),
+        XtaskCommand::Image { runtime } => image::build(runtime).map(drop),
         XtaskCommand::TestClusterApi { upstream } => cluster_api::test(&upstream),
         XtaskCommand::TestOpenStack => openstack::test(),
         XtaskCommand::TestCeph => ceph::test(),

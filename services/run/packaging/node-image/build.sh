@@ -1,12 +1,16 @@
 #!/bin/sh
-# Builds the disk image of cloud machines: Debian 12 with cloud-init and the packages that a node needs.
-# Usage, as root: build.sh FILE
+# Builds the disk image of cloud machines: Debian 13 with cloud-init and the packages that a node needs.
+# Usage, as root: build.sh FILE [CONTAINERD_ARCHIVE RUNC_PROGRAM]
+#
+# The optional arguments are release files, whose checksums the caller has verified. They replace Debian's packages.
 #
 # The image is raw, and boots with a BIOS on x86-64. It has no agent, because a machine downloads the one that its
 # provider names. The script mounts no image and needs no loop device. `docs/operations/images.md` describes the result.
 set -eu
 
 image=$1
+containerd=${2:-}
+runc=${3:-}
 files=$(dirname "$(readlink -f "$0")")/files
 work=$(mktemp -d "$image.XXXXXX")
 root=$work/root
@@ -14,19 +18,31 @@ trap 'rm -rf --one-file-system "$work"' EXIT
 
 # cloud-init grows the partition to the size of the machine's disk.
 size_mib=2048
-system=linux-image-cloud-amd64,zstd,systemd-sysv,systemd-resolved,systemd-timesyncd,udev,dbus,cloud-init,cloud-guest-utils
+system=linux-image-cloud-amd64,linux-sysctl-defaults,zstd,systemd-sysv,systemd-resolved,systemd-timesyncd,udev,dbus
+system=$system,cloud-init,cloud-guest-utils
 # `roadstead node join --install` would install these. See services/host/installer/src/node.rs.
-node=containerd,runc,containernetworking-plugins,nftables,iptables,iproute2,ca-certificates,nfs-common,e2fsprogs
+node=containernetworking-plugins,nftables,iptables,iproute2,ca-certificates,nfs-common,e2fsprogs
+[ -n "$containerd" ] || node=$node,containerd,runc
 # The user data downloads the agent with curl, and a StorageClass may ask for XFS.
 other=curl,xfsprogs
 
 # Without a mirror in its arguments, mmdebstrap uses Debian's archive with the security updates.
-mmdebstrap --mode=root --variant=apt --architectures=amd64 --include="$system,$node,$other" bookworm "$root"
+mmdebstrap --mode=root --variant=apt --architectures=amd64 --include="$system,$node,$other" trixie "$root"
 
 cp -R --no-preserve=mode "$files/." "$root"
 chroot "$root" systemctl --quiet enable systemd-networkd
-# The agent starts a containerd of its own, and a mount that needs the locks of NFSv3 starts rpcbind.
-chroot "$root" systemctl --quiet disable containerd rpcbind.service rpcbind.socket
+# A mount that needs the locks of NFSv3 starts rpcbind.
+chroot "$root" systemctl --quiet disable rpcbind.service rpcbind.socket
+
+if [ -n "$containerd" ]; then
+    tar --extract --file "$containerd" --directory "$root/usr/local" --no-same-owner bin
+    install -m 755 "$runc" "$root/usr/local/sbin/runc"
+else
+    # The agent starts a containerd of its own.
+    chroot "$root" systemctl --quiet disable containerd
+fi
+# This also fails for a file of another architecture.
+chroot "$root" sh -ec 'containerd --version; containerd-shim-runc-v2 -v; ctr --version; runc --version'
 
 # Remove everything that identifies a machine, including the build host. An empty machine ID is filled at the first boot.
 : >"$root/etc/machine-id"

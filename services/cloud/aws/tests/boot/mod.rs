@@ -56,7 +56,7 @@ fn check_image_has_no_identity(image: &Path) -> Result<()> {
     let read = |path: &str| debugfs(&partition, &format!("cat {path}"));
     let list = |path: &str| debugfs(&partition, &format!("ls -p {path}"));
 
-    ensure!(read("/usr/lib/os-release")?.contains("bookworm"), "the image's files cannot be read");
+    ensure!(read("/usr/lib/os-release")?.contains("trixie"), "the image's files cannot be read");
     for path in ["/etc/machine-id", "/var/lib/dbus/machine-id", "/var/lib/systemd/random-seed"] {
         ensure!(read(path)?.is_empty(), "{path} is not empty");
     }
@@ -212,6 +212,7 @@ printf 'careless \033[31m%s\n' "$(grep -oE '[a-z0-9]{{6}}\.[a-z0-9]{{16}}' /var/
             "exec deployment/app -- df /data",
             "/dev/nvme1n1",
         )?;
+        self.check_kernel_settings()?;
         self.check_pods_cannot_reach_the_metadata_service()
     }
 
@@ -226,6 +227,7 @@ printf 'careless \033[31m%s\n' "$(grep -oE '[a-z0-9]{{6}}\.[a-z0-9]{{16}}' /var/
             after["machineID"] == before["machineID"] && after["machineID"] != "",
             "{before} became {after}"
         );
+        self.check_kernel_settings()?;
         ensure!(self.console().matches("careless ").count() == 1, "the user data has run again");
         self.check_pods_cannot_reach_the_metadata_service()
     }
@@ -250,6 +252,14 @@ printf 'careless \033[31m%s\n' "$(grep -oE '[a-z0-9]{{6}}\.[a-z0-9]{{16}}' /var/
             "{counts}"
         );
         Ok(())
+    }
+
+    /// The join sets the first two, and the image the third.
+    fn check_kernel_settings(&mut self) -> Result<()> {
+        let files =
+            "/proc/sys/vm/overcommit_memory /proc/sys/kernel/panic /proc/sys/fs/inotify/max_user_instances";
+        let command = format!("exec deployment/app -- cat {files}");
+        self.until_output("the kernel has a node's settings", &command, "1\n10\n8192\n").map(drop)
     }
 
     fn check_pods_cannot_reach_the_metadata_service(&mut self) -> Result<()> {
