@@ -70,7 +70,8 @@ impl PodTraffic {
                 add(format!("-d {range} -p icmp"), format!("ip daddr {range} ip protocol icmp"));
             }
             for (_, protocol, listener) in self.listeners() {
-                let (address, port) = (listener.ip(), listener.port());
+                let address = listener.ip();
+                let port = listener.port();
                 if IpFamily::from_address(address) == family {
                     add(
                         format!("-s {range} -d {address} -p {protocol} --dport {port}"),

@@ -1,12 +1,12 @@
-//! Limits on what a pod's spec makes the node build. A few lines of a spec can refer to a large value many times, and
-//! no cgroup of the pod is charged for the copies.
+//! Size limits for the data that the node generates from a pod's spec. A few lines of a spec can refer to a large value
+//! many times, and no cgroup of the pod is charged for the copies.
 
 use std::collections::HashMap;
 
 use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
 
-/// What the volumes of one namespace may take on a node, without the data that containers write.
+/// Maximum total size of one namespace's volumes on a node. Data that containers write is not counted.
 const NAMESPACE_LIMIT_MIB: usize = 512;
 
 /// The charge for a volume or a `subPath`, which each add an entry to the node's mount table. A namespace can then
@@ -38,7 +38,7 @@ impl ByteBudget {
     }
 }
 
-/// What the volumes of each pod take, by the pod's UID.
+/// The bytes that are charged for each pod's volumes, by the pod's UID.
 #[derive(Default)]
 pub(crate) struct VolumeLedger(Mutex<HashMap<String, PodAccount>>);
 

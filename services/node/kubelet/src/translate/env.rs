@@ -15,7 +15,7 @@ use node_volumes::downward::{self, PodAddresses};
 /// Maximum size of an environment or a command. The kernel starts no program with more than 6 MiB of both.
 pub const EXPANSION_LIMIT_MIB: usize = 8;
 
-/// What a variable takes in addition to its name and value.
+/// The overhead of one variable in bytes, which is charged in addition to its name and value.
 const VARIABLE_BYTES: usize = 16;
 
 /// The data that a container's environment refers to. A name that maps to `None` was fetched and does not
