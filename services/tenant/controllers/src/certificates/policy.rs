@@ -6,6 +6,7 @@ use std::collections::{BTreeSet, HashSet};
 use std::net::IpAddr;
 
 use api_machinery::Document;
+use api_machinery::validation::is_dns_subdomain;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use ipnet::IpNet;
@@ -142,7 +143,8 @@ pub(super) fn validation_error(request: &Document) -> Option<String> {
 
     let message = if requested.organizations != [NODES_GROUP] {
         "the organization must be system:nodes"
-    } else if requested.common_name.strip_prefix(NODE_PREFIX).is_none_or(str::is_empty) {
+    } else if !requested.common_name.strip_prefix(NODE_PREFIX).is_some_and(is_dns_subdomain) {
+        // A certificate with any other name could not be revoked.
         "the common name must begin with system:node: and name a node"
     } else if !has_minimal_usages && usages != allowed_usages {
         "the usages are not valid for this signer"
@@ -286,6 +288,15 @@ mod tests {
 
         for (signer, user, groups, subject, sans, usage, expected) in [
             (KUBELET_CLIENT, "system:bootstrap:abcdef", token, node, &[][..], client, "nodeclient"),
+            (
+                KUBELET_CLIENT,
+                "system:bootstrap:abcdef",
+                token,
+                ("system:node:Up_X", node.1),
+                &[],
+                client,
+                "no",
+            ),
             (KUBELET_CLIENT, "system:node:n1", nodes, node, &[], client, "selfnodeclient nodeclient"),
             (KUBELET_CLIENT, "system:node:n2", nodes, node, &[], client, "nodeclient"),
             (KUBELET_CLIENT, "eve", &["system:authenticated"], node, &[], client, "nodeclient"),
