@@ -109,10 +109,10 @@ pub async fn rotate_serving_certificate(
     bundle: RotatedBundle,
 ) {
     let path = config.data_dir.join("pki/serving.pem");
-    let mut current = load_serving_certificate(&path, address);
-    if let Some(issued) = &current {
-        serving.send_replace(Some(issued.clone()));
-    }
+    // A certificate without the address is replaced at once. Until then, it keeps logs and exec working.
+    let stored = load_serving_certificate(&path);
+    serving.send_replace(stored.clone());
+    let mut current = stored.filter(|issued| covers_address(issued, address));
 
     let publish = |issued: &CertificateAndKey| {
         if let Err(error) = crate::config::write_private(&path, &join::join_pem(issued)) {
@@ -192,23 +192,25 @@ async fn request_until_refused(
     }
 }
 
-/// Loads the stored serving certificate, if it has not expired and is valid for `address`.
-fn load_serving_certificate(path: &PathBuf, address: IpAddr) -> Option<CertificateAndKey> {
-    use x509_parser::prelude::GeneralName;
+/// Loads the stored serving certificate, if it has not expired.
+fn load_serving_certificate(path: &PathBuf) -> Option<CertificateAndKey> {
     let issued = join::split_pem(&std::fs::read_to_string(path).ok()?)?;
+    let (_, not_after) = join::validity(&issued.cert_pem).ok()?;
+    (not_after > Timestamp::now()).then_some(issued)
+}
+
+fn covers_address(issued: &CertificateAndKey, address: IpAddr) -> bool {
+    use x509_parser::prelude::GeneralName;
     let bytes = match address {
         IpAddr::V4(v4) => v4.octets().to_vec(),
         IpAddr::V6(v6) => v6.octets().to_vec(),
     };
-    let covers_address = join::with_certificate(&issued.cert_pem, |certificate| {
+    let is_covered = join::with_certificate(&issued.cert_pem, |certificate| {
         let names = certificate.subject_alternative_name().map_err(|error| error.to_string())?;
         let mut names = names.iter().flat_map(|names| &names.value.general_names);
         Ok(names.any(|name| matches!(name, GeneralName::IPAddress(ip) if *ip == bytes)))
     });
-    let covers_address = covers_address.unwrap_or(false);
-    let is_unexpired =
-        join::validity(&issued.cert_pem).is_ok_and(|(_, not_after)| not_after > Timestamp::now());
-    (covers_address && is_unexpired).then_some(issued)
+    is_covered.unwrap_or(false)
 }
 
 /// Requests a certificate, retrying until one is issued.
@@ -380,6 +382,26 @@ mod tests {
         };
         let renewed = tokio::time::timeout(Duration::from_secs(60), renewed).await.unwrap();
         assert_eq!(std::fs::read_to_string(stored).unwrap(), join::join_pem(&renewed));
+    }
+
+    #[tokio::test]
+    async fn a_stored_certificate_without_the_address_serves_until_it_is_replaced() {
+        base_net::tls::install_crypto_provider();
+        let ca = Ca::generate("test").unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let stored = join::join_pem(&ca.issue(&profile()).unwrap());
+        crate::config::write_private(&dir.path().join("pki/serving.pem"), &stored).unwrap();
+
+        let config = NodeConfig::new("n1", dir.path(), "https://127.0.0.1:1");
+        let connector = ApiConnector::with_ca(config.server_target().unwrap(), ca.cert_pem(), None).unwrap();
+        let client = connector.client(None).unwrap();
+        let (serving_tx, mut serving) = watch::channel(None);
+        let public_address = IpAddr::from([192, 0, 2, 10]);
+        let (_, bundle) = watch::channel(None);
+        tokio::spawn(rotate_serving_certificate(config, public_address, client, serving_tx, bundle));
+
+        let published = tokio::time::timeout(Duration::from_secs(60), serving.wait_for(Option::is_some));
+        assert!(published.await.unwrap().is_ok());
     }
 
     #[tokio::test(start_paused = true)]
