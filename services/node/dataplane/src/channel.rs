@@ -28,6 +28,8 @@ use crate::DataplaneConfig;
 /// The preferred ports of DNS and of the `kubernetes` Service. A random one is used if a port is taken.
 const DNS_PORT: u16 = 10053;
 const API_PORT: u16 = 10443;
+/// The usual ports of the dataplane's listeners.
+pub const PORTS: [u16; 2] = [DNS_PORT, API_PORT];
 
 /// Connections that may wait while no dataplane accepts them. It is more than the limit of open ones.
 const BACKLOG: i32 = 4096;

@@ -30,7 +30,8 @@ pub(crate) fn cost(service: &ServiceModel, slices: &[&SliceModel]) -> usize {
     let destinations =
         1 + usize::from(has_node_port) + service.external_ips.len() + service.load_balancer_ips.len();
     let source_ranges = service.source_ranges.as_ref().filter(|_| !service.load_balancer_ips.is_empty());
-    let elements = destinations * (ports + targets) + targets + ports * source_ranges.map_or(0, Vec::len);
+    let per_port = service.external_ips.len() + source_ranges.map_or(0, Vec::len);
+    let elements = destinations * (ports + targets) + targets + ports * per_port;
 
     // Each port with chains of its own has a list of all endpoints, and one of the local ones.
     let has_own_chains = service.affinity_seconds.is_some() || service.external_local;

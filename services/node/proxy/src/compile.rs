@@ -36,6 +36,17 @@ pub struct ProxyNodeConfig {
     pub healthz_port: Option<u16>,
     /// The port on the loopback address that serves `/proxyMode`. kube-proxy uses 10249.
     pub status_port: Option<u16>,
+    /// The addresses outside the cluster's CIDRs, and the ports, that the node's own components use.
+    pub reserved_addresses: Vec<IpAddr>,
+    pub reserved_ports: Vec<u16>,
+}
+
+impl ProxyNodeConfig {
+    /// Returns false for a destination of the cluster itself. Any user can list it in `externalIPs` (CVE-2020-8554).
+    fn allows_external(&self, address: IpAddr, port: u16) -> bool {
+        let is_internal = self.pod_cidrs.iter().chain(&self.service_cidrs).any(|cidr| cidr.contains(address));
+        !is_internal && !self.reserved_addresses.contains(&address) && !self.reserved_ports.contains(&port)
+    }
 }
 
 /// A Service address that this node serves itself, regardless of the Service's endpoints.
@@ -61,6 +72,8 @@ pub enum NftMap {
     RefusedNodePorts,
     /// Cluster IPs. Packets to a port that the Service does not define are rejected.
     ClusterIps,
+    /// The destinations from `externalIPs`. They capture the node's own traffic only if the node has that address.
+    ExternalIps,
     /// Maps a destination and an index to an endpoint.
     Endpoints,
     PortEndpoints,
@@ -97,6 +110,7 @@ impl NftMap {
             NftMap::RefusedIps => "refused-ips",
             NftMap::RefusedNodePorts => "refused-nodeports",
             NftMap::ClusterIps => "cluster-ips",
+            NftMap::ExternalIps => "external-ips",
             NftMap::Endpoints => "endpoints",
             NftMap::PortEndpoints => "port-endpoints",
             NftMap::Hairpin => "hairpin",
@@ -116,7 +130,7 @@ impl NftMap {
             NftMap::Endpoints => (&[Address, Protocol, Port, Mark], MapValue::Fields(&[Address, Port])),
             NftMap::PortEndpoints => (&[Protocol, Port, Mark], MapValue::Fields(&[Address, Port])),
             NftMap::Hairpin => (&[Address, Address], MapValue::Nothing),
-            NftMap::Listeners => (&[Address, Protocol, Port], MapValue::Nothing),
+            NftMap::Listeners | NftMap::ExternalIps => (&[Address, Protocol, Port], MapValue::Nothing),
         }
     }
 }
@@ -169,13 +183,15 @@ pub fn compile(
             compiled.elements.insert((NftMap::ClusterIps, family, ip.to_string()), String::new());
         }
         for port in &service.ports {
+            let mut external_ips = of_family(&service.external_ips);
+            external_ips.retain(|ip| node.allows_external(*ip, port.port));
             let compiler = PortCompiler {
                 id: service_port_id(key, port, family),
                 family,
                 service,
                 port,
                 node,
-                external_ips: of_family(&service.external_ips),
+                external_ips,
                 load_balancer_ips: of_family(&service.load_balancer_ips),
                 cluster_ips: cluster_ips.clone(),
             };
@@ -310,6 +326,11 @@ struct PortCompiler<'a> {
 impl PortCompiler<'_> {
     fn compile(&self, endpoints: &SelectedEndpoints, compiled: &mut ServiceRules) {
         let service = self.service;
+        let balanced: BTreeSet<&IpAddr> = self.load_balancer_ips.iter().collect();
+        for ip in self.external_ips.iter().filter(|ip| !balanced.contains(ip)) {
+            compiled.elements.insert((NftMap::ExternalIps, self.family, self.ip_key(*ip)), String::new());
+        }
+
         if endpoints.cluster.is_empty() {
             self.refuse(compiled);
             return self.record_udp_targets(&BTreeSet::new(), compiled);

@@ -7,13 +7,14 @@ use node_network::{IpFamily, Subnet, nft};
 use crate::compile::{ElementField, MASQUERADE_MARK, MapValue, NftMap, ServiceRules, UdpTargets};
 use crate::model::ServiceKey;
 
-const MAPS: [NftMap; 10] = [
+const MAPS: [NftMap; 11] = [
     NftMap::SharedIps,
     NftMap::ServiceIps,
     NftMap::ServiceNodePorts,
     NftMap::RefusedIps,
     NftMap::RefusedNodePorts,
     NftMap::ClusterIps,
+    NftMap::ExternalIps,
     NftMap::Endpoints,
     NftMap::PortEndpoints,
     NftMap::Hairpin,
@@ -335,9 +336,20 @@ fn base_script(table: &str, service_cidrs: &[Subnet]) -> String {
         ],
     );
 
+    // Any user can name the node's gateway, resolver or registry as an external IP. A node that lost its gateway in this
+    // way could not even learn that the Service has been deleted.
+    text += &chain(
+        "own-traffic",
+        "",
+        &[
+            "ip daddr . meta l4proto . th dport @external-ips-4 ip daddr != @cluster-ips-4 fib daddr type != local accept",
+            "ip6 daddr . meta l4proto . th dport @external-ips-6 ip6 daddr != @cluster-ips-6 fib daddr type != local accept",
+        ],
+    );
+
     // Run before kube-proxy (priority -100), which would send the node's local Services to their endpoints.
     text += &chain("nat-prerouting", "nat hook prerouting priority -110", &["jump services"]);
-    text += &chain("nat-output", "nat hook output priority -110", &["jump services"]);
+    text += &chain("nat-output", "nat hook output priority -110", &["jump own-traffic", "jump services"]);
     let masquerade = format!(
         "meta mark & {MASQUERADE_MARK} != 0 meta mark set meta mark xor {MASQUERADE_MARK} masquerade fully-random"
     );
@@ -369,16 +381,10 @@ fn base_script(table: &str, service_cidrs: &[Subnet]) -> String {
         text += &format!("add rule inet {table} unknown {} daddr {cidr} drop\n", cidr.family().keyword());
     }
 
-    for (name, hook) in [
-        ("filter-forward", "filter hook forward priority -110"),
-        ("filter-output", "filter hook output priority -90"),
-    ] {
-        text += &chain(
-            name,
-            hook,
-            &["ct status dnat accept", "ct state new jump refused", "ct state new jump unknown"],
-        );
-    }
+    let filter = ["ct status dnat accept", "ct state new jump refused", "ct state new jump unknown"];
+    text += &chain("filter-forward", "filter hook forward priority -110", &filter);
+    let output_filter = [&["ct state new jump own-traffic"], &filter[..]].concat();
+    text += &chain("filter-output", "filter hook output priority -90", &output_filter);
     text += &chain(
         "filter-input",
         "filter hook input priority -110",

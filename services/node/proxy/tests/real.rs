@@ -79,8 +79,8 @@ fn proxy() -> ServiceProxy {
         pod_cidrs: vec!["10.244.0.0/16".parse().unwrap()],
         service_cidrs: vec!["10.96.0.0/16".parse().unwrap()],
         healthz_port: Some(10256),
-        status_port: None,
-        zone: None,
+        reserved_ports: vec![10250],
+        ..ProxyNodeConfig::default()
     };
     let address = "10.96.0.1".parse().unwrap();
     let to = "192.0.2.1:7443".parse().unwrap();
@@ -379,4 +379,35 @@ fn a_service_over_the_limit_refuses_connections_until_it_fits() {
     lab.apply_web(affinity, &[local_endpoint(B)]);
     assert!(lab.proxy.rejected_services().borrow().is_empty());
     lab.a.expect("10.96.0.50:80", "b");
+}
+
+#[test]
+#[ignore = "needs root; run `cargo xtask test --system`"]
+fn external_ips_capture_no_traffic_of_the_node_or_of_other_pods() {
+    let lab = ProxyLab::start();
+    lab.outside.serve("gateway", 6443);
+    lab.node.serve("kubelet", 10250);
+    for (client, address, port, expected) in [
+        (&lab.node, "192.0.2.9", 6443, "gateway"),
+        (&lab.node, B, 8080, "b"),
+        (&lab.outside, B, 8080, "b"),
+        (&lab.outside, "192.0.2.1", 10250, "kubelet"),
+        (&lab.node, "192.0.2.1", 5000, "a"),
+        (&lab.b, "192.0.2.9", 6443, "a"),
+    ] {
+        let spec = json!({"clusterIP": "10.96.0.50", "externalIPs": [address], "ports": [{"name": "t", "port": port}]});
+        let service = json!({"metadata": {"namespace": "ns", "name": "web"}, "spec": spec});
+        lab.proxy.update_service(&serde_json::from_value(service).unwrap());
+        lab.proxy.update_slice(&slice(&[local_endpoint(A)]));
+        lab.wait_synced();
+        let destination = format!("{address}:{port}");
+        assert_eq!(reached_endpoints(client, &destination), expected, "{destination}");
+
+        // A Service without endpoints refuses connections, which would do as much harm.
+        if expected != "a" {
+            lab.proxy.update_slice(&slice(&[]));
+            lab.wait_synced();
+            assert_eq!(reached_endpoints(client, &destination), expected, "{destination}");
+        }
+    }
 }

@@ -45,6 +45,8 @@ use node_network::{CommandError, Subnet, nft};
 const DEVICE: &str = "roadstead-vx";
 const VNI: u32 = 82;
 const PORT: u16 = 4789;
+/// The ports of all transports.
+pub const PORTS: [u16; 3] = [PORT, wireguard::PORT, relay::PORT];
 /// The nftables table that masquerades pod traffic and restricts access to the VXLAN port.
 const TABLE: &str = "roadstead-pods";
 

@@ -34,7 +34,7 @@ use super::{NodeKeys, PublicKey, wireguard};
 type LocalPort = (u16, AbortOnDropHandle<()>);
 
 /// The UDP port of the relay.
-const PORT: u16 = 10_789;
+pub(super) const PORT: u16 = 10_789;
 /// The bytes that the relay adds to a datagram, rounded up.
 pub(super) const OVERHEAD_BYTES: u32 = 50;
 

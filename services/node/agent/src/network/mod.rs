@@ -186,6 +186,13 @@ fn new_service_proxy(config: &NodeConfig) -> ServiceProxy {
         zone: None,
         healthz_port: Some(HEALTHZ_PORT),
         status_port: Some(STATUS_PORT),
+        reserved_addresses: vec![AGENT_ENDPOINT],
+        reserved_ports: [
+            &[config.kubelet_port, HEALTHZ_PORT][..],
+            &node_underlay::PORTS,
+            &node_dataplane::PORTS,
+        ]
+        .concat(),
     };
     ServiceProxy::new(SERVICES_TABLE, &config.name, node_config, Vec::new())
         .with_observer(node_kubelet::metrics::record_proxy_sync)
