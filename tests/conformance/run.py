@@ -196,9 +196,8 @@ def start_machine(processes, options):
         "server": join["server"],
         "tlsServerName": join["tls-server-name"],
         "bootstrap": {"token": join["token"], "caCertHashes": [join["discovery-token-ca-cert-hash"]]},
-        # The suite looks for /kubepods.
+        # The machine has no systemd, so `node join --install` cannot set this.
         "cgroupRoot": "/",
-        "pods": {"staticPodPath": "/etc/kubernetes/manifests"},
     }
     files = {
         "etc/node.yaml": json.dumps(config),
@@ -209,7 +208,7 @@ def start_machine(processes, options):
         "var/lib/roadstead/certs.d/_default/hosts.toml": f'[host."http://127.0.0.1:{registry.server_port}"]\n',
     }
     root = processes.data / "machine"
-    for directory in ("etc/kubernetes/manifests", "usr/local/bin", "var/lib/roadstead/images"):
+    for directory in ("usr/local/bin", "var/lib/roadstead/images"):
         (root / directory).mkdir(parents=True)
     for path, text in files.items():
         (root / path).parent.mkdir(parents=True, exist_ok=True)

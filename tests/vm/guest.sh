@@ -53,7 +53,7 @@ dedicated() { systemctl show --value -p "$1" roadstead-dedicated@1; }
 agent_pid() { systemctl show --value -p MainPID roadstead-node; }
 # pids PATTERN: the processes whose command line matches. A pattern needs brackets, or it would match grep itself.
 pids() { grep -lasE -- "$1" /proc/[0-9]*/cmdline | cut -d/ -f3; }
-# The node's containerd and its dataplane. Debian's package of containerd starts a second one.
+# The node's containerd and its dataplane.
 daemons() { pids '/var/lib/roadstead/containerd[.]toml|node.dataplan[e]'; }
 
 # check_confined UNIT: all threads have the same filters as the main one, which reports that it is confined.
@@ -232,6 +232,12 @@ first_boot() {
     expect '"workingSetBytes": ?[1-9]' kubectl get --raw /api/v1/nodes/guest/proxy/stats/summary
     expect 'web +[0-9]+m +[0-9]+Mi' kubectl top pod web
 
+    step "the node has the stock cgroup and containerd's usual socket, and leaves the settings of a cell's kernel alone"
+    expect '^67108864$' sh -c 'cat /sys/fs/cgroup/kubepods/pod*/memory.max'
+    expect '^inactive$' systemctl show --value -p ActiveState containerd
+    expect roadstead.local/demo ctr --namespace k8s.io containers list
+    expect '^0$' cat /proc/sys/kernel/panic_on_oops
+
     step 'a Service is reached by its DNS name'
     kubectl label pod web app=web
     kubectl expose pod web --port 80 --target-port 8080
@@ -321,7 +327,8 @@ second_boot() {
     expect '^inactive$' systemctl show --value -p ActiveState roadstead-node
     expect '^$' daemons
     expect '^$' pids "$others"
-    expect '^$' sh -c 'nft list tables | grep roadstead; grep " /var/lib/roadstead/" /proc/mounts; true'
+    [ ! -e /sys/fs/cgroup/kubepods ]
+    expect '^$' sh -c 'nft list tables | grep roadstead; grep " /var/lib/roadstead/" /proc/self/mountinfo; true'
 
     step 'the package is removed'
     cp /usr/bin/roadstead /root/roadstead

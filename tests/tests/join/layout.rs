@@ -21,6 +21,8 @@ pub fn machine_has_the_stock_paths(machine: &TestMachine) -> Result<()> {
         (HOST_MOUNT, "data"),
         ("ls /var/lib/kubelet/pods/*/volumes/*projected/*", "token"),
         ("readlink -e /var/log/containers/there_default_*.log", "/var/log/pods/default_there_"),
+        ("touch /etc/kubernetes/manifests/.marker; ls -A $0/kubelet/manifests", ".marker"),
+        ("curl --fail --silent --noproxy '*' http://127.0.0.1:10248/healthz", "ok"),
     ] {
         let output = stdout_of(machine.command("sh").args(["-ec", script]).arg(machine.dir_path("data")))?;
         ensure!(output.contains(expected), "{script}: {output}");

@@ -60,6 +60,7 @@ async fn node(command: NodeCommand) -> Result<()> {
                 name: join.name,
                 data_dir: join.data,
                 proxy: join.proxy,
+                is_service: join.install,
             };
             let config = node_agent::join(options).await?;
 

@@ -61,7 +61,7 @@ pub struct NodeConfig {
     /// Whether the agent updates itself to the releases that the operator signs. Default: true.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub auto_update: Option<bool>,
-    /// The parent of the pods' cgroups. Default: `/roadstead/<name>`.
+    /// The parent of the pods' cgroups. Default: `/roadstead/<name>`. A first `node join --install` sets it to `/`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cgroup_root: Option<String>,
     /// The node's capacity. Default: the whole machine.

@@ -1,4 +1,4 @@
-//! Mounts the kubelet's directory and the container logs at the paths of a stock node.
+//! Mounts the kubelet's directory, the container logs and the static pods' manifests at the paths of a stock node.
 //!
 //! The files stay in the data directory. An update from 0.1.0 therefore moves nothing, and the containers that mount the
 //! old paths, as well as an agent that is rolled back, see the same files and mounts.
@@ -6,7 +6,8 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use node_network::stock_paths::{self, KUBELET_DIR, LOGS_DIR};
+use node_kubelet::PodSettings;
+use node_network::stock_paths::{self, KUBELET_DIR, LOGS_DIR, MANIFESTS_DIR};
 use tracing::warn;
 
 use crate::config::{AgentError, NodeConfig};
@@ -32,9 +33,7 @@ fn own_and_stock_paths(config: &NodeConfig) -> [(PathBuf, PathBuf); 3] {
 /// Returns true if the machine's programs would no longer see their files in [`KUBELET_DIR`] after [`mount`].
 fn hides_files(config: &NodeConfig) -> bool {
     let stock = Path::new(KUBELET_DIR);
-    !config.own_namespaces
-        && !stock_paths::is_same_file(&backing_dir(config), stock)
-        && stock.read_dir().is_ok_and(|mut entries| entries.next().is_some())
+    !config.own_namespaces && !stock_paths::is_same_file(&backing_dir(config), stock) && has_entries(stock)
 }
 
 /// Returns `OtherKubelet` if a stock kubelet or another node of this machine uses [`KUBELET_DIR`].
@@ -75,9 +74,37 @@ fn move_file(file: &Path, dir: &Path) -> io::Result<()> {
     std::fs::remove_file(file)
 }
 
-/// Undoes [`mount`]. Failures are logged.
+fn own_manifests_dir(config: &NodeConfig) -> PathBuf {
+    backing_dir(config).join(PodSettings::default().static_pod_path)
+}
+
+/// Makes the kubelet read static pods from [`MANIFESTS_DIR`], unless `staticPodPath` names another directory. The
+/// node's own directory is mounted there, unless the machine has files at that path. A failure is only logged.
+pub fn use_stock_manifests(config: &mut NodeConfig) {
+    let own = own_manifests_dir(config);
+    let settings = config.pods.get_or_insert_default();
+    if settings.static_pod_path != PodSettings::default().static_pod_path {
+        return;
+    }
+
+    match stock_paths::mount_dir(&own, Path::new(MANIFESTS_DIR), config.own_namespaces) {
+        // A change of the directory would stop the node's static pods.
+        Ok(false) if has_entries(&own) => {
+            warn!("ignoring {MANIFESTS_DIR}, because {} has manifests too", own.display());
+        }
+        Ok(_) => settings.static_pod_path = MANIFESTS_DIR.into(),
+        Err(error) => warn!(error = %base_error::chain(&error), "failed to mount {MANIFESTS_DIR}"),
+    }
+}
+
+fn has_entries(dir: &Path) -> bool {
+    dir.read_dir().is_ok_and(|mut entries| entries.next().is_some())
+}
+
+/// Undoes [`mount`] and [`use_stock_manifests`]. Failures are logged.
 pub fn unmount(config: &NodeConfig) {
-    for (own, stock) in own_and_stock_paths(config) {
+    let manifests = (own_manifests_dir(config), PathBuf::from(MANIFESTS_DIR));
+    for (own, stock) in own_and_stock_paths(config).into_iter().chain([manifests]) {
         if let Err(error) = stock_paths::unmirror_dir(&own, &stock) {
             warn!(error = %base_error::chain(&error), "failed to unmount {}", stock.display());
         }

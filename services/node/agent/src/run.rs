@@ -33,6 +33,8 @@ use crate::registries;
 use crate::resolvers::ResolvConf;
 use crate::update::{self, AgentLaunch, AgentUpdater};
 
+/// Upstream's default for `healthzPort`.
+const KUBELET_HEALTHZ_PORT: u16 = 10248;
 /// Grace period of containers that are stopped with the node.
 const CONTAINER_GRACE: Duration = Duration::from_secs(5);
 /// Timeout for stopping each other component.
@@ -240,6 +242,7 @@ impl NodeAgent {
         }
         cgroups::prepare(&config.cgroup_root())?;
         kubelet_dirs::mount(&config)?;
+        kubelet_dirs::use_stock_manifests(&mut config);
 
         let target = config.server_target()?;
         let (credentials, containerd) =
@@ -463,7 +466,8 @@ async fn link_stock_socket(socket: PathBuf) {
 pub(crate) async fn stop_node_processes(config: &NodeConfig) -> Result<(), AgentError> {
     let stopped = node_dataplane::stop(&config.data_dir).await.map_err(AgentError::Dataplane);
     clean_up_runtime(config).await;
-    cgroups::cleanup(&config.cgroup_root()).await;
+    let cgroup_root = config.cgroup_root();
+    cgroups::cleanup(if cgroup_root == "/" { cgroups::STOCK_PODS_CGROUP } else { &cgroup_root }).await;
     if let Err(error) = stock_paths::remove_dead_socket(Path::new(stock_paths::CONTAINERD_SOCKET)).await {
         warn!(error = %base_error::chain(&error), "failed to remove {}", stock_paths::CONTAINERD_SOCKET);
     }
@@ -552,6 +556,7 @@ fn kubelet_config(
         pod_address_hook: None,
         serving: ServingConfig {
             listen: SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), config.kubelet_port),
+            healthz_port: Some(KUBELET_HEALTHZ_PORT),
             identity,
             client_ca_pem,
         },

@@ -222,6 +222,8 @@ impl Default for PodSettings {
 pub struct ServingConfig {
     /// Usually `0.0.0.0:10250`.
     pub listen: SocketAddr,
+    /// The loopback port that serves `/healthz` without TLS and authentication, usually 10248.
+    pub healthz_port: Option<u16>,
     /// The serving certificate. `None` until it is issued, and updated on each rotation.
     pub identity: watch::Receiver<Option<CertificateAndKey>>,
     /// The CA that verifies client certificates (the cluster's CA), in PEM format. Updated when it is rotated.

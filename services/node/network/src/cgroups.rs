@@ -15,6 +15,14 @@ use crate::RunId;
 
 const ROOT: &str = "/sys/fs/cgroup";
 
+/// The parent of the pods' cgroups on a node whose cgroup root is `/`.
+pub const STOCK_PODS_CGROUP: &str = "/kubepods";
+
+/// Returns true if any hierarchy has `cgroup`.
+pub fn exists(cgroup: &str) -> bool {
+    hierarchies().iter().any(|hierarchy| hierarchy.join(cgroup.trim_start_matches('/')).is_dir())
+}
+
 /// Returns the parent cgroup of all nodes of a run.
 pub fn run_cgroup(run_id: &RunId) -> String {
     format!("/roadstead/{run_id}")

@@ -13,6 +13,7 @@ use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use tokio::net::UnixStream;
 
 pub const KUBELET_DIR: &str = "/var/lib/kubelet";
+pub const MANIFESTS_DIR: &str = "/etc/kubernetes/manifests";
 pub const LOGS_DIR: &str = "/var/log";
 pub const CNI_CONF_DIR: &str = "/etc/cni/net.d";
 pub const CNI_BIN_DIR: &str = "/opt/cni/bin";

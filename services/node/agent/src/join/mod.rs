@@ -21,6 +21,7 @@ use k8s_openapi::api::core::v1::{ConfigMap, Node};
 use kube::api::{Api, ObjectMeta, PostParams};
 use kube::client::Body;
 use node_client::{ApiConnector, HttpProxy, RotatingIdentity, ServerTarget};
+use node_network::cgroups;
 use serde::Deserialize;
 use sha2::{Digest, Sha256};
 use tracing::{info, warn};
@@ -66,6 +67,8 @@ pub struct JoinOptions {
     pub name: Option<String>,
     pub data_dir: PathBuf,
     pub proxy: Option<HttpProxy>,
+    /// True if the node will be installed as the machine's service, so that no other node shares its cgroups.
+    pub is_service: bool,
 }
 
 /// Obtains an identity for this machine, writes `node.yaml` in the data directory, and returns the
@@ -93,7 +96,10 @@ pub fn join(options: JoinOptions) -> BoxFuture<'static, Result<NodeConfig, Agent
         let mut config = if path.exists() {
             NodeConfig { name, data_dir, server, ..NodeConfig::read(&path)? }
         } else {
-            NodeConfig::new(name, data_dir, server)
+            // A kubelet with another directory, such as that of MicroK8s, may have its pods in the stock cgroup.
+            let can_use_root = options.is_service && !cgroups::exists(cgroups::STOCK_PODS_CGROUP);
+            let cgroup_root = can_use_root.then(|| "/".to_owned());
+            NodeConfig { cgroup_root, ..NodeConfig::new(name, data_dir, server) }
         };
 
         config.proxy = options.proxy;

@@ -146,6 +146,7 @@ async fn invalid_node_name_is_rejected_before_connecting() {
             name: Some(name.to_owned()),
             data_dir: dir.path().to_owned(),
             proxy: None,
+            is_service: false,
         };
         assert!(matches!(join(options).await, Err(AgentError::NameInvalid { .. })), "{name:?}");
     }

@@ -14,6 +14,8 @@ pub fn render(config: &KubeletConfig) -> Value {
         "kind": "KubeletConfiguration",
         "address": config.serving.listen.ip(),
         "port": config.serving.listen.port(),
+        "healthzBindAddress": "127.0.0.1",
+        "healthzPort": config.serving.healthz_port.unwrap_or(0),
         "readOnlyPort": 0,
         "authentication": { "anonymous": { "enabled": false }, "webhook": { "enabled": true } },
         "authorization": { "mode": "Webhook" },

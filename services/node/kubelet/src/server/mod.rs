@@ -7,6 +7,7 @@
 mod access;
 mod configz;
 mod connections;
+mod healthz;
 mod log_query;
 mod node_logs;
 mod spdy;
@@ -41,7 +42,7 @@ use crate::context::KubeletContext;
 use crate::lifecycle::observed::ObservedContainer;
 use crate::lifecycle::worker::PodSnapshot;
 use crate::logs::{self, LogCursor};
-use crate::metrics::{HEALTH_CHECKS, PROBES, record_health_check};
+use crate::metrics::{HEALTH_CHECKS, PROBES};
 use crate::pod::PodExt;
 use crate::pods::PodManager;
 use crate::stats::{self, StatsSnapshot, prometheus};
@@ -86,7 +87,7 @@ pub async fn start(
     kubelet: Arc<KubeletContext>,
     pods: PodManager,
 ) -> Result<std::net::SocketAddr, ServerError> {
-    let ServingConfig { listen, identity, mut client_ca_pem } = kubelet.config.serving.clone();
+    let ServingConfig { listen, healthz_port, identity, mut client_ca_pem } = kubelet.config.serving.clone();
     let tls_for = move |pem: &str| connections::tls(identity.clone(), pem);
     let (tls_tx, tls) = tokio::sync::watch::channel(tls_for(&client_ca_pem.borrow_and_update())?);
     kubelet.tasks.spawn(async move {
@@ -104,6 +105,9 @@ pub async fn start(
     let address = listener.local_addr().map_err(listen_error)?;
     let started = kubelet.config.clock.now();
     let app = ServerState { kubelet: kubelet.clone(), pods, started, log_cursors: Arc::default() };
+    if let Some(port) = healthz_port {
+        kubelet.tasks.spawn(healthz::serve_on_loopback(port, app.clone()));
+    }
     kubelet.tasks.spawn(connections::accept(listener, tls, router(app)));
     Ok(address)
 }
@@ -136,24 +140,12 @@ fn router(app: ServerState) -> Router {
         .route("/checkpoint/{namespace}/{pod}/{container}", post(checkpoint))
         .route("/statusz", get(statusz))
         .route("/flagz", get(flagz))
-        .route("/healthz", get(healthz))
+        .route("/healthz", get(healthz::check))
         .layer(middleware::from_fn_with_state(
             access::RequestAuthorizer::new(app.kubelet.clone()),
             access::guard,
         ))
         .with_state(app)
-}
-
-async fn healthz(State(app): State<ServerState>) -> Response {
-    let version = app.kubelet.cri.version().await;
-    record_health_check("ping", true);
-    record_health_check("container-runtime", version.is_ok());
-    match version {
-        Ok(_) => "ok".into_response(),
-        Err(error) => {
-            (StatusCode::INTERNAL_SERVER_ERROR, base_error::chain(&error).to_string()).into_response()
-        }
-    }
 }
 
 async fn statusz(State(app): State<ServerState>, headers: HeaderMap) -> Response {

@@ -306,6 +306,7 @@ fn config(dir: &Path, cluster: &FakeApi, ca: &Ca) -> KubeletConfig {
         pod_address_hook: None,
         serving: ServingConfig {
             listen: "127.0.0.1:0".parse().unwrap(),
+            healthz_port: None,
             identity,
             client_ca_pem: tokio::sync::watch::channel(ca.cert_pem().to_owned()).1,
         },

@@ -321,6 +321,7 @@ async fn config(fleet: &TestFleet, dir: &Path, ca: &Ca) -> KubeletConfig {
         taints: Vec::new(),
         serving: ServingConfig {
             listen: "127.0.0.1:0".parse().unwrap(),
+            healthz_port: None,
             identity,
             client_ca_pem: tokio::sync::watch::channel(ca.cert_pem().to_owned()).1,
         },
