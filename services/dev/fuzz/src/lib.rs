@@ -28,7 +28,7 @@ mod request {
     pub mod query;
 }
 #[allow(dead_code, clippy::all)]
-#[path = "../../../node/kubelet/src/server/spdy.rs"]
+#[path = "../../../node/kubelet/src/spdy.rs"]
 mod spdy;
 #[allow(dead_code, clippy::all)]
 #[path = "../../../tenant/auth/src/token.rs"]

@@ -35,6 +35,10 @@ const SERVICE_NAME: &str = "kubernetes.io/service-name";
 /// Delay before retrying after every identity was denied.
 const FORBIDDEN_RETRY_DELAY: Duration = Duration::from_secs(5);
 
+/// The page size of lists with a field selector, such as a node's pods. They are short, but one decoded Pod can take
+/// over 100 MiB.
+const SELECTED_PAGE_SIZE: u32 = 8;
+
 /// Clients for the two identities of a node.
 #[derive(Clone)]
 pub struct WatchClients {
@@ -90,7 +94,10 @@ pub async fn run_watch<K>(
     K: Resource + Clone + std::fmt::Debug + DeserializeOwned + Send + 'static,
 {
     let resource = apis.first().map_or("", Api::resource_url);
-    let config = watcher::Config { field_selector: fields, ..watcher::Config::default() };
+    let config = match fields {
+        Some(fields) => watcher::Config::default().fields(&fields).page_size(SELECTED_PAGE_SIZE),
+        None => watcher::Config::default(),
+    };
     let key = |object: &K| {
         (object.meta().namespace.clone().unwrap_or_default(), object.meta().name.clone().unwrap_or_default())
     };

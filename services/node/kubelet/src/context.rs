@@ -24,6 +24,7 @@ use crate::pod::PodExt;
 use crate::resources::cgroups::CgroupManager;
 use crate::resources::qos::HostResources;
 use crate::runtime_health::RuntimeHealth;
+use crate::shares::NamespaceShares;
 use crate::source_watches::SourceWatches;
 use crate::stats::StatsState;
 use crate::translate::sandbox::SandboxSettings;
@@ -48,6 +49,7 @@ pub struct KubeletContext {
     pub runtime_features: RuntimeFeatures,
     pub runtime_health: RuntimeHealth,
     pub ledger: AllocationLedger,
+    pub shares: NamespaceShares,
     pub image_access: ImageAccess,
     pub credential_providers: Vec<CredentialProvider>,
     /// Limit the number of concurrent image pulls and sandbox creations, for which namespaces take turns.

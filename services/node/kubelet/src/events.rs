@@ -26,6 +26,9 @@ const QUEUE_CAPACITY: usize = 512;
 /// Maximum number of events remembered for counting repeats.
 const MAX_TRACKED_EVENTS: usize = 1024;
 
+/// A message can quote any field of a pod. This leaves room for the output of a probe.
+const MAX_MESSAGE_BYTES: usize = 16 << 10;
+
 /// Minimum interval between updates of a repeated event.
 const MIN_REPEAT_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -108,7 +111,10 @@ impl EventRecorder {
         });
     }
 
-    fn send(&self, key: EventKey) {
+    fn send(&self, mut key: EventKey) {
+        key.message.truncate(key.message.floor_char_boundary(MAX_MESSAGE_BYTES));
+        key.message.shrink_to_fit();
+
         let permit = self.shares.try_acquire(key.namespace.clone());
         if permit.is_none_or(|permit| self.queue.try_send((key, permit)).is_err())
             && self.dropped.fetch_add(1, Ordering::Relaxed).is_multiple_of(100)

@@ -37,8 +37,10 @@ mod registration;
 mod resources;
 mod runtime_health;
 mod server;
+mod shares;
 mod shutdown;
 mod source_watches;
+mod spdy;
 mod stats;
 mod storage;
 mod translate;
@@ -202,6 +204,7 @@ impl Kubelet {
                 runtime_features: runtime,
                 runtime_health: runtime_health::RuntimeHealth::new(tokio::time::Instant::now()),
                 ledger: Default::default(),
+                shares: Default::default(),
                 image_access,
                 credential_providers,
                 pull_permits: context::shared_permits(config.pods.max_parallel_image_pulls.get()),

@@ -1,5 +1,7 @@
 //! Helpers for reading Pod objects.
 
+use std::borrow::Cow;
+
 pub use api_helpers::ContainerRole;
 use api_helpers::PodView;
 use k8s_openapi::api::core::v1::{Container, ContainerStatus, Pod, PodSpec, PodStatus};
@@ -20,7 +22,7 @@ pub trait PodExt {
     fn uid(&self) -> &str;
     /// Returns all containers with their roles: init containers in order, then main containers, then
     /// ephemeral containers.
-    fn all_containers(&self) -> Vec<(ContainerRole, Container)>;
+    fn all_containers(&self) -> Vec<(ContainerRole, Cow<'_, Container>)>;
     /// Returns init and main containers. Ephemeral containers are omitted, because they have neither
     /// resources nor ports.
     fn containers(&self) -> impl Iterator<Item = (ContainerRole, &Container)>;
@@ -52,7 +54,7 @@ impl PodExt for Pod {
     fn uid(&self) -> &str {
         self.metadata.uid.as_deref().unwrap_or_default()
     }
-    fn all_containers(&self) -> Vec<(ContainerRole, Container)> {
+    fn all_containers(&self) -> Vec<(ContainerRole, Cow<'_, Container>)> {
         let Some(spec) = &self.spec else { return Vec::new() };
         let ephemeral = spec.ephemeral_containers.iter().flatten().map(|source| {
             let container = Container {
@@ -75,10 +77,10 @@ impl PodExt for Pod {
                 working_dir: source.working_dir.clone(),
                 ..Container::default()
             };
-            (ContainerRole::Ephemeral, container)
+            (ContainerRole::Ephemeral, Cow::Owned(container))
         });
 
-        self.containers().map(|(role, source)| (role, source.clone())).chain(ephemeral).collect()
+        self.containers().map(|(role, source)| (role, Cow::Borrowed(source))).chain(ephemeral).collect()
     }
     fn containers(&self) -> impl Iterator<Item = (ContainerRole, &Container)> {
         PodView::from(self).containers()

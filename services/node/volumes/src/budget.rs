@@ -6,12 +6,12 @@ use std::collections::HashMap;
 use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
 
-/// Maximum total size of one namespace's volumes on a node. Data that containers write is not counted.
-const NAMESPACE_LIMIT_MIB: usize = 512;
+/// The pool for the volumes of a node. One namespace has more than 4 MiB for each pod of a full node.
+pub(crate) const VOLUME_POOL_MIB: usize = 1024;
 
 /// The charge for a volume or a `subPath`, which each add an entry to the node's mount table. A namespace can then
 /// have 8,192 of the 100,000 mounts that the kernel allows.
-const MOUNT_BYTES: usize = 64 << 10;
+pub(crate) const MOUNT_BYTES: usize = 64 << 10;
 
 /// The bytes that one computation may still produce.
 #[derive(Debug)]
@@ -38,43 +38,58 @@ impl ByteBudget {
     }
 }
 
-/// The bytes that are charged for each pod's volumes, by the pod's UID.
-#[derive(Default)]
-pub(crate) struct VolumeLedger(Mutex<HashMap<String, PodAccount>>);
+/// The bytes that a node keeps for its pods. A namespace can have half of what the others leave of the pool.
+pub struct NamespaceLedger {
+    subject: &'static str,
+    pool_bytes: usize,
+    /// The accounts, by the pod's UID.
+    accounts: Mutex<HashMap<String, PodAccount>>,
+}
 
 #[derive(Default)]
 struct PodAccount {
     namespace: String,
     total: usize,
-    /// The content of each volume by its name, and the mounts under the empty name.
     items: HashMap<String, usize>,
 }
 
-impl VolumeLedger {
-    /// Replaces the charge for the pod's mounts.
-    pub fn charge_mounts(&self, pod: &Pod, mounts: usize) -> Result<(), String> {
-        self.charge(pod, "", mounts * MOUNT_BYTES)
+impl NamespaceLedger {
+    /// `subject` begins the error message, as for a [`ByteBudget`].
+    pub fn new(subject: &'static str, pool_mib: usize) -> NamespaceLedger {
+        NamespaceLedger { subject, pool_bytes: pool_mib << 20, accounts: Mutex::default() }
     }
 
-    /// Replaces the charge for a volume's content. A refusal leaves the earlier charge, as it leaves the earlier files.
-    pub fn charge(&self, pod: &Pod, volume: &str, bytes: usize) -> Result<(), String> {
+    /// Replaces the charge for one of the pod's items, such as a volume.
+    ///
+    /// # Errors
+    /// Returns a message for the pod's owner if the namespace would exceed its share. The earlier charge then stays.
+    pub fn charge(&self, pod: &Pod, item: &str, bytes: usize) -> Result<(), String> {
         let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
-        let mut accounts = self.0.lock();
+        let mut accounts = self.accounts.lock();
+        let used_by_all: usize = accounts.values().map(|account| account.total).sum();
         let of_namespace = accounts.values().filter(|account| account.namespace == namespace);
         let used: usize = of_namespace.map(|account| account.total).sum();
+        let share = self.pool_bytes.saturating_sub(used_by_all - used) / 2;
 
         let account = accounts.entry(pod.metadata.uid.clone().unwrap_or_default()).or_default();
-        let earlier = account.items.get(volume).copied().unwrap_or_default();
-        ByteBudget::new("the mounts and volume files of this namespace on this node", NAMESPACE_LIMIT_MIB)
-            .spend(used - earlier + bytes)?;
+        let earlier = account.items.get(item).copied().unwrap_or_default();
+        if bytes > earlier && used - earlier + bytes > share {
+            return Err(format!(
+                "{} of this namespace on this node would take more than its share of {:.1} MiB",
+                self.subject,
+                share as f64 / f64::from(1 << 20)
+            ));
+        }
+
         namespace.clone_into(&mut account.namespace);
         account.total = account.total - earlier + bytes;
-        account.items.insert(volume.to_owned(), bytes);
+        account.items.insert(item.to_owned(), bytes);
         Ok(())
     }
 
+    /// Removes all charges of a pod.
     pub fn release(&self, uid: &str) {
-        self.0.lock().remove(uid);
+        self.accounts.lock().remove(uid);
     }
 }
 
@@ -88,15 +103,16 @@ mod tests {
     }
 
     #[test]
-    fn a_namespace_has_its_own_limit_and_gets_back_what_it_releases() {
-        let ledger = VolumeLedger::default();
+    fn a_namespace_has_a_share_and_gets_back_what_it_releases() {
+        let ledger = NamespaceLedger::new("the volumes", VOLUME_POOL_MIB);
         let large = 300 << 20;
         for _ in 0..3 {
             ledger.charge(&pod("blue", "1"), "v", large).expect("an update replaces the charge");
         }
         assert!(ledger.charge(&pod("blue", "2"), "v", large).is_err());
-        assert!(ledger.charge_mounts(&pod("blue", "2"), 4000).is_err());
+        assert!(ledger.charge(&pod("blue", "1"), "other", large).is_err());
         ledger.charge(&pod("green", "3"), "v", large).unwrap();
+        assert!(ledger.charge(&pod("red", "4"), "v", large).is_err());
 
         ledger.release("1");
         ledger.charge(&pod("blue", "2"), "v", large).unwrap();

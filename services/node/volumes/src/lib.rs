@@ -41,7 +41,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
 
-pub use budget::ByteBudget;
+pub use budget::{ByteBudget, NamespaceLedger};
 pub use claims::BoundClaim;
 pub use mounted::{MountRequest, PodVolumes, ReadyVolume, VolumeKind};
 pub use sources::{
@@ -108,7 +108,9 @@ pub struct VolumeManager {
     drivers: Option<Arc<dyn CsiMounter>>,
     /// Volumes that are set up, by pod UID.
     by_pod: Arc<Mutex<HashMap<String, PodVolumes>>>,
-    ledger: Arc<budget::VolumeLedger>,
+    /// The content of each volume by its name, and the mounts under the empty name. Data that containers write is not
+    /// counted.
+    ledger: Arc<NamespaceLedger>,
 }
 
 impl VolumeManager {
@@ -122,7 +124,7 @@ impl VolumeManager {
             backing_pods: None,
             drivers: None,
             by_pod: Arc::default(),
-            ledger: Arc::default(),
+            ledger: Arc::new(NamespaceLedger::new("the mounts and volume files", budget::VOLUME_POOL_MIB)),
         }
     }
 
@@ -172,8 +174,8 @@ impl VolumeManager {
             let volumes = pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
             let uses = pod.spec.as_ref().map(set_up::volume_uses).unwrap_or_default();
             if let Some(first) = volumes.first() {
-                let mounts = uses.values().map(set_up::VolumeUse::mounts).sum();
-                self.ledger.charge_mounts(pod, mounts).map_err(|reason| {
+                let mounts: usize = uses.values().map(set_up::VolumeUse::mounts).sum();
+                self.ledger.charge(pod, "", mounts * budget::MOUNT_BYTES).map_err(|reason| {
                     VolumeErrors(vec![VolumeError::Source { volume: first.name.clone(), reason }])
                 })?;
             }

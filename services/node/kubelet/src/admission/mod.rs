@@ -28,6 +28,9 @@ pub async fn admit(
     pods: &PodManager,
     pod: &Pod,
 ) -> Result<Option<PodTermination>, kube::Error> {
+    if let Some(reason) = crate::shares::refusal(pod) {
+        return Ok(Some(PodTermination::new("PodTooLarge", reason)));
+    }
     if let Some(rejection) = kubelet.pressure.borrow().check_pod(pod) {
         return Ok(Some(rejection));
     }

@@ -180,7 +180,7 @@ async fn remove_images(
     let mut referenced_names = BTreeSet::new();
     for (pod, _) in pods.all().iter().filter(|(pod, _)| !pod.is_terminal()) {
         referenced_names
-            .extend(pod.all_containers().into_iter().filter_map(|(_, container)| container.image));
+            .extend(pod.all_containers().into_iter().filter_map(|(_, container)| container.image.clone()));
         let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
         referenced_names.extend(volumes.filter_map(|volume| volume.image.as_ref()?.reference.clone()));
     }

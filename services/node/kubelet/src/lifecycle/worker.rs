@@ -348,6 +348,10 @@ impl PodWorker {
             });
         }
         recovery::adopt(pod, observed, &mut self.state.lock());
+        for sandbox in &observed.sandboxes {
+            // A sandbox that exists stays, even above its namespace's share.
+            let _ = kubelet.shares.charge_sandbox(pod, sandbox.attempt);
+        }
 
         let has_run = pod.is_acknowledged() || !observed.sandboxes.is_empty();
         if has_run && !pod.is_terminal() && has_lost_resources(kubelet, pod) {

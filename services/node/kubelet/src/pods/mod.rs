@@ -22,6 +22,7 @@ use crate::context::KubeletContext;
 use crate::lifecycle::worker::{DesiredPod, PodSnapshot, PodWorker, WorkerHandle};
 use crate::lifecycle::worker_state::PodTermination;
 use crate::pod::PodExt;
+use crate::shares;
 
 /// Interval between scans of the static pod directory.
 const MANIFEST_SCAN_INTERVAL: Duration = Duration::from_secs(2);
@@ -30,6 +31,9 @@ const MANIFEST_SCAN_INTERVAL: Duration = Duration::from_secs(2);
 /// [`MAX_BACKOFF_FACTOR`]. Jitter removes up to half, so that nodes do not all reconnect at once.
 const WATCH_RETRY_BASE_DELAY: Duration = Duration::from_millis(500);
 const MAX_BACKOFF_FACTOR: u32 = 20;
+
+/// A page is decoded at once, and one Pod can take over 100 MiB until it has been refused.
+const LIST_PAGE_SIZE: u32 = 8;
 
 /// The pods of this node and their workers. Clones share their state.
 #[derive(Clone)]
@@ -167,7 +171,8 @@ impl PodManager {
     async fn watch_api_server(self) {
         let node_selector = format!("spec.nodeName={}", self.kubelet.config.node_name);
         let api = Api::<Pod>::all(self.kubelet.config.client.clone());
-        let mut watch = watcher(api, watcher::Config::default().fields(&node_selector)).boxed();
+        let config = watcher::Config::default().fields(&node_selector).page_size(LIST_PAGE_SIZE);
+        let mut watch = watcher(api, config).boxed();
 
         let mut listed = Vec::new();
         let mut failures = 0;
@@ -178,11 +183,11 @@ impl PodManager {
             }
 
             match event {
-                Ok(watcher::Event::Init) => listed.clear(),
-                Ok(watcher::Event::InitApply(pod)) => listed.push(pod),
+                Ok(watcher::Event::Init) => listed.drain(..).for_each(|pod| self.release_if_untracked(&pod)),
+                Ok(watcher::Event::InitApply(pod)) => listed.push(self.charge(pod)),
                 Ok(watcher::Event::InitDone) => self.replace_all(std::mem::take(&mut listed)),
-                Ok(watcher::Event::Apply(pod)) => self.apply(pod),
-                Ok(watcher::Event::Delete(pod)) => self.handle_deletion(pod),
+                Ok(watcher::Event::Apply(pod)) => self.apply(self.charge(pod)),
+                Ok(watcher::Event::Delete(pod)) => self.handle_deletion(self.charge(pod)),
                 Err(error) => {
                     tracing::warn!(error = %base_error::chain(&error), "failed to watch pods; restarting the watch");
                     failures = MAX_BACKOFF_FACTOR.min(failures + 1);
@@ -253,9 +258,37 @@ impl PodManager {
         }
     }
 
-    fn apply(&self, mut pod: Pod) {
+    /// Charges a received Pod to its namespace, and returns the object to keep. A pod that does not fit is replaced by
+    /// a placeholder, unless it has been admitted.
+    fn charge(&self, mut pod: Pod) -> Pod {
         // Managed fields are often more than half of the object, and are not used here.
         pod.metadata.managed_fields = None;
+        if mirror::mirrored_uid(&pod).is_some() {
+            return pod;
+        }
+
+        let tracked =
+            self.table.lock().workers.get(pod.uid()).map(|worker| worker.desired.borrow().pod.clone());
+        if let Some(reason) = tracked.as_deref().and_then(shares::refusal) {
+            return shares::placeholder(pod, reason.to_owned());
+        }
+
+        let has_started = pod.status.as_ref().is_some_and(|status| status.container_statuses.is_some());
+        let is_admitted = tracked.is_some() || has_started || (pod.is_acknowledged() && !pod.is_terminal());
+        match self.kubelet.shares.charge_object(&pod) {
+            Err(reason) if !is_admitted => shares::placeholder(pod, reason),
+            _ => pod,
+        }
+    }
+
+    /// Releases the charges of a pod that has no worker to do so.
+    fn release_if_untracked(&self, pod: &Pod) {
+        if !self.table.lock().workers.contains_key(pod.uid()) {
+            self.kubelet.shares.release(pod.uid());
+        }
+    }
+
+    fn apply(&self, pod: Pod) {
         if mirror::mirrored_uid(&pod).is_none() {
             return self.upsert(Arc::new(pod));
         }
@@ -283,6 +316,7 @@ impl PodManager {
         self.kubelet.tasks.spawn(async move {
             worker.run(&pods).await;
             pods.table.lock().workers.remove(&uid);
+            pods.kubelet.shares.release(&uid);
             pods.kubelet.pod_changes.send_replace(());
         });
     }
@@ -291,6 +325,7 @@ impl PodManager {
     /// binding another pod.
     fn handle_deletion(&self, pod: Pod) {
         self.kubelet.ledger.release(pod.uid());
+        self.release_if_untracked(&pod);
         let mut table = self.table.lock();
         table.mirrors.remove(pod.uid());
         if let Some(worker) = table.workers.get(pod.uid()) {

@@ -7,10 +7,10 @@
 mod access;
 mod configz;
 mod connections;
+mod forwarded;
 mod healthz;
 mod log_query;
 mod node_logs;
-mod spdy;
 mod streams;
 
 use std::collections::{HashMap, VecDeque};
@@ -36,6 +36,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 
+use self::forwarded::StreamCounter;
 use self::log_query::LogQuery;
 use crate::config::ServingConfig;
 use crate::context::KubeletContext;
@@ -45,6 +46,7 @@ use crate::logs::{self, LogCursor};
 use crate::metrics::{HEALTH_CHECKS, PROBES};
 use crate::pod::PodExt;
 use crate::pods::PodManager;
+use crate::spdy;
 use crate::stats::{self, StatsSnapshot, prometheus};
 use crate::translate::container::log_path;
 use crate::translate::sandbox::log_dir;
@@ -584,7 +586,7 @@ async fn stream_command(
     replay: Option<LogCursor>,
 ) -> Response {
     if is_spdy(request.headers()) {
-        return relay_spdy(request, &url).await;
+        return relay_spdy(request, &url, None).await;
     }
     match accept_websocket(request, &streams::COMMAND_PROTOCOLS).await {
         Ok((upgrade, _)) => upgrade.on_upgrade(move |socket| async move {
@@ -618,8 +620,8 @@ async fn port_forward(
 ) -> Response {
     let State(app) = state;
     let query = QueryParams::parse(query);
-    let snapshot = match find_pod(&app, &path_params) {
-        Ok((_, snapshot)) => snapshot,
+    let (pod, snapshot) = match find_pod(&app, &path_params) {
+        Ok(found) => found,
         Err(response) => return *response,
     };
     let Some(sandbox) = snapshot.observed.sandboxes.first().filter(|sandbox| sandbox.ready) else {
@@ -640,8 +642,9 @@ async fn port_forward(
         Err(error) => return internal_error(&error),
     };
 
+    let counter = StreamCounter::for_pod(&app.kubelet, pod);
     if is_spdy(request.headers()) {
-        return relay_spdy(request, &url).await;
+        return relay_spdy(request, &url, Some(counter)).await;
     }
 
     let (upgrade, tunneled) = match accept_websocket(request, &streams::PORT_FORWARD_PROTOCOLS).await {
@@ -657,9 +660,9 @@ async fn port_forward(
 
     upgrade.on_upgrade(move |socket| async move {
         if tunneled {
-            streams::relay_tunnel(socket, &url).await
+            streams::relay_tunnel(socket, &url, counter).await
         } else {
-            streams::relay_ports(socket, &url, &ports).await
+            streams::relay_ports(socket, &url, &ports, counter).await
         }
     })
 }
@@ -670,7 +673,7 @@ fn is_spdy(headers: &HeaderMap) -> bool {
 }
 
 /// Relays a SPDY client's bytes unchanged, because the runtime's streaming server also uses SPDY.
-async fn relay_spdy(mut request: Request, url: &str) -> Response {
+async fn relay_spdy(mut request: Request, url: &str, counter: Option<StreamCounter>) -> Response {
     let offered = request.headers().get_all("x-stream-protocol-version").iter();
     let offered = offered.filter_map(|value| value.to_str().ok()).flat_map(|list| list.split(','));
     let offered: Vec<String> =
@@ -688,7 +691,10 @@ async fn relay_spdy(mut request: Request, url: &str) -> Response {
         let relayed = async {
             let mut client = TokioIo::new(client.await.map_err(io::Error::other)?);
             client.write_all(&early).await?;
-            base_net::relay(client, stream).await
+            match counter {
+                Some(counter) => base_net::relay(client, counter.follow(stream, &early)).await,
+                None => base_net::relay(client, stream).await,
+            }
         };
         if let Err(error) = relayed.await {
             tracing::debug!(error = %base_error::chain(&error), "failed to relay SPDY connection");

@@ -25,8 +25,9 @@ use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::mpsc;
 
-use super::spdy::{self, SpdyFrame, UpgradedConnection};
+use super::forwarded::StreamCounter;
 use crate::logs::{self, LogCursor};
+use crate::spdy::{self, SpdyFrame, UpgradedConnection};
 
 const V5: &str = "v5.channel.k8s.io";
 const V4: &str = "v4.channel.k8s.io";
@@ -414,9 +415,10 @@ async fn send_missed_output(client: &mut ClientSink, log: &LogCursor, sent: &Sen
 
 /// Forwards `ports`. Each has a data channel and an error channel, and both start with the port number in two
 /// bytes.
-pub async fn relay_ports(socket: WebSocket, url: &str, ports: &[u16]) {
+pub async fn relay_ports(socket: WebSocket, url: &str, ports: &[u16], mut counter: StreamCounter) {
     let (mut client, mut messages) = split(socket);
     let result = async {
+        (0..).take(2 * ports.len()).try_for_each(|id| counter.open(id))?;
         let (mut sender, receiver) = spdy::upgrade(url, &[PORT_FORWARD.to_owned()]).await?.into_spdy();
         let streams = open_ports(&mut sender, ports).await?;
 
@@ -487,12 +489,12 @@ async fn ports_output(
 }
 
 /// Relays a WebSocket that carries SPDY, without changing its bytes.
-pub async fn relay_tunnel(socket: WebSocket, url: &str) {
+pub async fn relay_tunnel(socket: WebSocket, url: &str, counter: StreamCounter) {
     let (mut client, mut messages) = split(socket);
     let result = async {
         let UpgradedConnection { stream, buffered: early, .. } =
             spdy::upgrade(url, &[PORT_FORWARD.to_owned()]).await?;
-        let (mut reader, mut writer) = stream.into_split();
+        let (mut reader, mut writer) = tokio::io::split(counter.follow(stream, &early));
 
         let output = async {
             if !early.is_empty() {
@@ -589,7 +591,7 @@ async fn relay_input(
                     None => Ok(()),
                 }
             }
-            Some(id) = pongs.recv() => sender.pong(id).await,
+            Some(id) = pongs.recv() => sender.ping(id).await,
         };
         if let Err(error) = sent {
             return drain(messages, error).await;

@@ -96,7 +96,7 @@ async fn find_layers(kubelet: &KubeletContext, pods: &PodManager, pod: &Pod) -> 
     for (_, container) in pod.all_containers() {
         let Some(latest) = snapshot.observed.latest(&container.name) else { continue };
         let layer = kubelet.cri.writable_layer(&kubelet.runtime_features.snapshotter, &latest.id).await;
-        layers.extend(layer.ok()?.map(|dir| (container.name, dir)));
+        layers.extend(layer.ok()?.map(|dir| (container.name.clone(), dir)));
     }
     Some(layers)
 }
@@ -108,7 +108,8 @@ fn measure_pod(kubelet: &KubeletContext, pod: &Pod, layers: Option<WritableLayer
     for (_, container) in pod.all_containers() {
         let rootfs = layers.get(&container.name).and_then(|dir| disk_usage(dir).ok());
         let logs = disk_usage(&logs.join(&container.name)).unwrap_or_default();
-        disk.containers.insert(container.name, ContainerDisk { rootfs: rootfs.unwrap_or_default(), logs });
+        disk.containers
+            .insert(container.name.clone(), ContainerDisk { rootfs: rootfs.unwrap_or_default(), logs });
     }
 
     let pod_dir = kubelet.volumes.pod_dir(pod.uid());

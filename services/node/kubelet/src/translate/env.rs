@@ -107,6 +107,11 @@ pub fn environment(
     Ok(variables)
 }
 
+/// Returns the bytes that an environment is charged for.
+pub fn size_bytes(variables: &BTreeMap<String, String>) -> usize {
+    variables.iter().map(|(name, value)| name.len() + value.len() + VARIABLE_BYTES).sum()
+}
+
 /// Resolves one `valueFrom`. Returns `None` if it is optional and missing.
 fn resolve_value_from(
     pod: &Pod,

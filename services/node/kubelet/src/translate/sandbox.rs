@@ -123,7 +123,6 @@ fn hostname_and_fqdn(pod: &Pod, cluster_domain: &str) -> (String, Option<String>
 
 /// The text of /etc/hosts in the pod's containers.
 pub fn hosts(pod: &Pod, ips: &[String], node_hosts: &str, cluster_domain: &str) -> String {
-    let spec = pod.spec.clone().unwrap_or_default();
     let mut text = if pod.is_host_network() {
         format!("# Kubernetes-managed hosts file (host network).\n{node_hosts}")
     } else {
@@ -147,7 +146,7 @@ pub fn hosts(pod: &Pod, ips: &[String], node_hosts: &str, cluster_domain: &str) 
         }
     }
 
-    let aliases = spec.host_aliases.unwrap_or_default();
+    let aliases = pod.spec().and_then(|spec| spec.host_aliases.clone()).unwrap_or_default();
     if !aliases.is_empty() {
         text += "\n# Entries added by HostAliases.\n";
         for alias in aliases {
@@ -158,9 +157,8 @@ pub fn hosts(pod: &Pod, ips: &[String], node_hosts: &str, cluster_domain: &str) 
 }
 
 fn dns(pod: &Pod, settings: &SandboxSettings) -> DnsConfig {
-    let spec = pod.spec.clone().unwrap_or_default();
     let node = parse_resolv_conf(&settings.resolv_conf);
-    let policy = match spec.dns_policy.as_deref() {
+    let policy = match pod.spec().and_then(|spec| spec.dns_policy.as_deref()) {
         Some("ClusterFirst") | None if pod.is_host_network() => "Default",
         Some(policy) => policy,
         None => "ClusterFirst",
@@ -182,7 +180,7 @@ fn dns(pod: &Pod, settings: &SandboxSettings) -> DnsConfig {
         _ => node,
     };
 
-    if let Some(pod_dns) = spec.dns_config {
+    if let Some(pod_dns) = pod.spec().and_then(|spec| spec.dns_config.clone()) {
         config.servers.extend(pod_dns.nameservers.into_iter().flatten());
         config.searches.extend(pod_dns.searches.into_iter().flatten());
         let mut options: BTreeMap<String, Option<String>> = BTreeMap::new();

@@ -41,7 +41,7 @@ pub fn sandbox_context(pod: &Pod, user_namespace: Option<UserNamespace>) -> Linu
         supplemental_groups: groups(&pod_context),
         supplemental_groups_policy: groups_policy(&pod_context).into(),
         privileged: pod.all_containers().into_iter().any(|(_, container)| {
-            container.security_context.and_then(|context| context.privileged) == Some(true)
+            container.security_context.as_ref().and_then(|context| context.privileged) == Some(true)
         }),
         seccomp: Some(profile("RuntimeDefault", None)),
         apparmor: None,

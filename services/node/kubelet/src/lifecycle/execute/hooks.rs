@@ -18,7 +18,7 @@ use crate::lifecycle::worker::PodWorker;
 use crate::lifecycle::worker_state::HookState;
 use crate::pod::PodExt;
 
-/// Hooks are limited only by their container's lifetime, but the runtime requires a timeout.
+/// Hooks are limited only by their container's lifetime, so this is never reached in practice.
 const HOOK_TIMEOUT: Duration = Duration::from_secs(7 * 24 * 3600);
 
 /// Time between the stop signal and SIGKILL if the grace period is zero. It leaves the runtime the rest of a second to

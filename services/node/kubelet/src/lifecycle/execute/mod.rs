@@ -272,6 +272,9 @@ async fn release(worker: &mut PodWorker, pod: &Arc<Pod>) -> bool {
     };
     let done = log_on_error(pod, "failed to release claims, volumes or cgroup; will retry", released.await);
     let mut worker_state = worker.state.lock();
+    worker_state.config_maps.clear();
+    worker_state.secrets.clear();
+    worker.kubelet.shares.env_sources.release(pod.uid());
     worker_state.released = done;
     worker_state.volumes = VolumesState::Missing;
     done

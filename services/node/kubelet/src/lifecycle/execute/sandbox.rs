@@ -112,6 +112,8 @@ async fn run_sandbox(kubelet: &KubeletContext, pod: &Pod, attempt: u32) -> Resul
             "RuntimeClass handler \"{handler}\" does not support user namespaces, which need containerd 2"
         ));
     }
+    kubelet.shares.charge_sandbox(pod, attempt)?;
+
     let _permit = kubelet.sandbox_start_permits.acquire(pod.namespace().to_owned()).await;
     let created = metrics::time_cgroup_operation("create", || {
         kubelet.cgroups.create(pod, Some(crate::eviction::pod_pids_limit(kubelet)))

@@ -129,6 +129,12 @@ async fn configure(
     }
     let ips = kubelet.pod_ips(pod, observed);
     let environment = environment(worker, pod, container, &mounted, &ips).await?;
+    kubelet.shares.environments.charge(
+        pod,
+        &format!("{}/env", container.name),
+        env::size_bytes(&environment),
+    )?;
+
     let volume_mounts = mounts::volume_mounts(container, &environment, &mounted).await?;
     let hosts_file = kubelet.volumes.pod_dir(pod.uid()).join(container::HOSTS_FILE);
     let message_file = message_file(kubelet, pod, &container.name, attempt);
@@ -169,6 +175,9 @@ async fn configure(
         host: kubelet.host_resources(pod),
     };
     let mut config = container::config(&start)?;
+    let command_bytes = config.command.iter().chain(&config.args).map(String::len).sum();
+    kubelet.shares.environments.charge(pod, &format!("{}/command", container.name), command_bytes)?;
+
     crate::translate::mounts::keep_read_only(&kubelet.config, &start, &mut config.mounts);
     // Use ID-mapped mounts, so that file owners inside the pod match those on disk.
     let user_namespace = user_namespace.unwrap_or_default();
@@ -223,18 +232,22 @@ async fn environment(
 
     let (config_maps, secrets) = env::references(container);
     let mut budget = ByteBudget::new("the sources of the container's environment", ENV_SOURCES_LIMIT_MIB);
+    let mut charge = |item: &str, bytes: usize| {
+        budget.spend(bytes)?;
+        kubelet.shares.env_sources.charge(pod, item, bytes)
+    };
     for name in config_maps {
         let response =
             tokio::time::timeout(API_READ_TIMEOUT, kubelet.cluster.get_config_map(pod.namespace(), &name))
                 .await;
-        let object = or_last_known(response, &name, &mut worker.state.lock().config_maps, &mut budget)?;
+        let object = or_last_known(response, &name, &mut worker.state.lock().config_maps, &mut charge)?;
         sources.config_maps.insert(name, object);
     }
 
     for name in secrets {
         let response =
             tokio::time::timeout(API_READ_TIMEOUT, kubelet.cluster.get_secret(pod.namespace(), &name)).await;
-        let object = or_last_known(response, &name, &mut worker.state.lock().secrets, &mut budget)?;
+        let object = or_last_known(response, &name, &mut worker.state.lock().secrets, &mut charge)?;
         sources.secrets.insert(name, object);
     }
 
@@ -259,16 +272,17 @@ async fn environment(
 }
 
 /// Falls back to the last known object, so that containers can restart while the API server is unreachable.
-fn or_last_known<K: Clone + serde::Serialize>(
+fn or_last_known<K: Clone + serde::Serialize + k8s_openapi::Resource>(
     response: Result<Result<Option<Arc<K>>, String>, tokio::time::error::Elapsed>,
     name: &str,
     last_known: &mut BTreeMap<String, Option<Arc<K>>>,
-    budget: &mut ByteBudget,
+    charge: &mut dyn FnMut(&str, usize) -> Result<(), String>,
 ) -> Result<Option<K>, String> {
     let response =
         response.unwrap_or_else(|_| Err(format!("timed out reading \"{name}\" from the API server")));
     let object = response.or_else(|reason| last_known.get(name).cloned().ok_or(reason))?;
-    budget.spend(serde_json::to_vec(&object.as_deref()).map_or(0, |json| json.len()))?;
+    let bytes = serde_json::to_vec(&object.as_deref()).map_or(0, |json| json.len());
+    charge(&format!("{}/{name}", K::KIND), bytes)?;
     last_known.insert(name.to_owned(), object.clone());
     Ok(object.as_deref().cloned())
 }

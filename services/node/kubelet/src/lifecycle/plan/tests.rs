@@ -62,8 +62,14 @@ impl PlanFixture {
         self
     }
     fn with_container(mut self, name: &str, attempt: u32, state: ObservedState) -> PlanFixture {
-        let container =
-            self.pod.all_containers().into_iter().find(|(_, candidate)| candidate.name == name).unwrap().1;
+        let container = self
+            .pod
+            .all_containers()
+            .into_iter()
+            .find(|(_, candidate)| candidate.name == name)
+            .unwrap()
+            .1
+            .into_owned();
         let created_ns = self.observed.containers.len() as i64 + 10;
         self.observed.containers.insert(
             0,

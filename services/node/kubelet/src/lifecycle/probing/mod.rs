@@ -3,6 +3,7 @@
 //! This module runs a handler once. [`schedule`] runs probes periodically.
 
 mod client;
+mod exec_hook;
 pub mod schedule;
 mod url;
 
@@ -10,6 +11,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::time::Duration;
 
+use base_net::limiter::KeyedLimiter;
 use k8s_openapi::api::core::v1::{
     Container, ExecAction, GRPCAction, HTTPGetAction, Pod, Probe, TCPSocketAction,
 };
@@ -22,6 +24,7 @@ use self::client::{HttpProbeError, ProbeResponse};
 use self::url::{ProbeUrl, bracketed};
 use super::observed::ObservedPod;
 use crate::context::KubeletContext;
+use crate::pod::PodExt;
 use crate::translate::env::expand_command;
 
 /// Maximum size of the output or response body that is read. Matches upstream's limit for probes.
@@ -47,17 +50,9 @@ pub enum ProbeHandler {
 }
 
 impl ProbeHandler {
-    /// Returns the probe's handler. An exec command may refer to variables of `container` that have literal
-    /// values in the spec.
-    fn from_probe(probe: &Probe, container: &Container) -> Option<ProbeHandler> {
+    fn from_probe(probe: &Probe) -> Option<ProbeHandler> {
         if let Some(exec) = &probe.exec {
-            let variables = container.env.iter().flatten();
-            let values: BTreeMap<&str, _> =
-                variables.map(|variable| (&*variable.name, &variable.value)).collect();
-            let value_of = |name: &str| values.get(name).and_then(|value| (*value).clone());
-            // The kernel would refuse a command that is too large to expand, so it runs as it is written.
-            let command = expand_command(exec.command.as_deref(), &value_of).ok();
-            Some(ProbeHandler::Exec(ExecAction { command: command.or_else(|| exec.command.clone()) }))
+            Some(ProbeHandler::Exec(exec.clone()))
         } else if let Some(http) = &probe.http_get {
             Some(ProbeHandler::Http(http.clone()))
         } else if let Some(tcp) = &probe.tcp_socket {
@@ -90,6 +85,8 @@ pub struct ProbeTarget {
     pub container: Container,
     /// The pod's address, used if the handler names no host.
     pub ip: String,
+    namespace: String,
+    exec_permits: KeyedLimiter<String>,
 }
 
 impl ProbeTarget {
@@ -112,6 +109,8 @@ impl ProbeTarget {
             container_id: id.to_owned(),
             container: container.clone(),
             ip,
+            namespace: pod.namespace().to_owned(),
+            exec_permits: kubelet.shares.exec_probes.clone(),
         }
     }
 }
@@ -126,6 +125,9 @@ enum ProbeError {
 
 /// Runs a lifecycle hook. An HTTP hook succeeds on any response, regardless of its status.
 pub async fn run_hook(target: &ProbeTarget, handler: &ProbeHandler, timeout: Duration) -> Result<(), String> {
+    if let ProbeHandler::Exec(exec) = handler {
+        return with_timeout(timeout, exec_hook::run(target, exec.command.clone().unwrap_or_default())).await;
+    }
     let ProbeHandler::Http(http) = handler else {
         let outcome = run_handler(target, handler, timeout).await;
         return outcome
@@ -193,8 +195,20 @@ async fn with_timeout<T>(
     }
 }
 
+/// Returns a probe's command, which may refer to the variables of `container` that have literal values in the spec.
+fn probe_command(exec: &ExecAction, container: &Container) -> Vec<String> {
+    let variables = container.env.iter().flatten();
+    let values: BTreeMap<&str, _> = variables.map(|variable| (&*variable.name, &variable.value)).collect();
+    let value_of = |name: &str| values.get(name).and_then(|value| (*value).clone());
+    // The kernel would refuse a command that is too large to expand, so it runs as it is written.
+    expand_command(exec.command.as_deref(), &value_of)
+        .unwrap_or_else(|_| exec.command.clone().unwrap_or_default())
+}
+
+/// Runs an exec probe. The wait for its namespace's turn does not count toward the timeout.
 async fn run_exec(target: &ProbeTarget, exec: &ExecAction, timeout: Duration) -> Result<(), ProbeError> {
-    let command = exec.command.clone().unwrap_or_default();
+    let _permit = target.exec_permits.acquire(target.namespace.clone()).await;
+    let command = probe_command(exec, &target.container);
     match target.cri.exec_sync(&target.container_id, command.clone(), timeout).await {
         Ok(response) if response.exit_code == 0 => Ok(()),
         Ok(response) => {

@@ -134,7 +134,7 @@ async fn run_prober(
     on_result: impl Fn(bool),
     on_attempt: impl Fn(&ProbeOutcome, Duration),
 ) {
-    let Some(handler) = ProbeHandler::from_probe(&probe, &target.container) else { return };
+    let Some(handler) = ProbeHandler::from_probe(&probe) else { return };
     let positive_or = |value: Option<i32>, default: u32| {
         value.filter(|value| *value > 0).map_or(default, i32::unsigned_abs)
     };

@@ -6,6 +6,8 @@
 pub mod conditions;
 pub mod writer;
 
+use std::borrow::Cow;
+
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{
     Container, ContainerState, ContainerStateRunning, ContainerStateTerminated, ContainerStateWaiting,
@@ -150,14 +152,14 @@ pub fn merged(api_pod: &Pod, reported: &PodStatus) -> PodStatus {
 /// Returns true if all init containers have succeeded and all sidecars have started, or a main container
 /// exists.
 fn is_initialized(
-    roles: &[(ContainerRole, Container)],
+    roles: &[(ContainerRole, Cow<'_, Container>)],
     observed: &ObservedPod,
     worker_state: &WorkerState,
 ) -> bool {
     let main_exists = roles
         .iter()
         .any(|(role, container)| *role == ContainerRole::Main && observed.latest(&container.name).is_some());
-    let is_done = |(role, container): &(ContainerRole, Container)| match role {
+    let is_done = |(role, container): &(ContainerRole, Cow<'_, Container>)| match role {
         ContainerRole::Init => observed
             .latest(&container.name)
             .and_then(ObservedContainer::exit)

@@ -37,8 +37,14 @@ fn case(spec: Value) -> StatusFixture {
 
 impl StatusFixture {
     fn with_container(mut self, name: &str, attempt: u32, state: ObservedState) -> StatusFixture {
-        let container =
-            self.pod.all_containers().into_iter().find(|(_, candidate)| candidate.name == name).unwrap().1;
+        let container = self
+            .pod
+            .all_containers()
+            .into_iter()
+            .find(|(_, candidate)| candidate.name == name)
+            .unwrap()
+            .1
+            .into_owned();
         self.observed.containers.insert(
             0,
             ObservedContainer {

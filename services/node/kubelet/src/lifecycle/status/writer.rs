@@ -152,8 +152,7 @@ impl ServerStatus {
             Ok(response) => {
                 (self.revision, self.status) = (revision(&response), response.status.unwrap_or_default())
             }
-            // The pod was deleted or replaced, or the status is invalid. Retrying would not help.
-            Err(kube::Error::Api(response)) if matches!(response.code, 404 | 409 | 422) => {
+            Err(kube::Error::Api(response)) if is_permanent(response.code, &response.message) => {
                 tracing::info!(
                     pod = pod.name(),
                     namespace = pod.namespace(),
@@ -167,6 +166,13 @@ impl ServerStatus {
         self.last_patch = text;
         Ok(())
     }
+}
+
+/// Returns true if the pod was deleted or replaced, or the status is invalid or too large. Retries would then only keep
+/// the pod from being deleted.
+fn is_permanent(code: u16, message: &str) -> bool {
+    // As in upstream, the store's refusal has neither a code nor a reason of its own.
+    matches!(code, 404 | 409 | 413 | 422) || message == "etcdserver: request is too large"
 }
 
 /// Returns the strategic merge patch from `old` to `new` for the fields that the kubelet owns.

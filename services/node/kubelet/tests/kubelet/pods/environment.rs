@@ -59,3 +59,45 @@ pub async fn a_pod_with_a_mistyped_bandwidth_can_be_deleted(node: &TestNode) {
     node.begin_deletion("mistyped", 1).await;
     node.wait_deleted("mistyped").await;
 }
+
+pub async fn a_pod_with_too_many_containers_is_rejected(node: &TestNode) {
+    let containers: Vec<_> =
+        (0..300).map(|number| container(&format!("c{number}"), "true", json!({}))).collect();
+    node.create("crowded", json!({ "containers": containers })).await;
+    let pod = node.wait_for_status("crowded", "/reason", "PodTooLarge").await;
+    assert_eq!(pod["status"]["phase"], "Failed");
+    WAIT.assert("an Event names the limit", async || node.api.has_event("at most 256 containers").await)
+        .await;
+
+    node.begin_deletion("crowded", 30).await;
+    node.wait_deleted("crowded").await;
+}
+
+pub async fn environments_are_limited_for_the_namespace(node: &TestNode) {
+    // Each container has 7 MiB of variables. `runAsNonRoot` refuses it later, so the runtime need not store them.
+    let fields = json!({
+        "env": [
+            { "name": "A", "value": "x".repeat(256) },
+            { "name": "B", "value": "$(A)".repeat(256) },
+            { "name": "C", "value": "$(B)".repeat(112) },
+        ],
+        "securityContext": { "runAsNonRoot": true, "runAsUser": 0 },
+    });
+    for (name, count, expected) in [("over-limit", 40, true), ("after-deletion", 2, false)] {
+        let containers: Vec<_> =
+            (0..count).map(|number| container(&format!("c{number:02}"), "true", fields.clone())).collect();
+        node.create(name, json!({ "containers": containers })).await;
+
+        let last_reason = format!("/containerStatuses/{}/state/waiting/reason", count - 1);
+        let status =
+            node.wait_for_status(name, &last_reason, "CreateContainerConfigError").await["status"].take();
+        assert_eq!(
+            status.to_string().contains("on this node would take more than its share"),
+            expected,
+            "{status}"
+        );
+
+        node.begin_deletion(name, 0).await;
+        node.wait_deleted(name).await;
+    }
+}

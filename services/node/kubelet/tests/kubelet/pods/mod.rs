@@ -49,12 +49,16 @@ fn pod_specs_are_applied() {
                 .boxed_local(),
             scenario!(scenarios, environment::container_over_memory_limit_is_reported_as_oom_killed(node))
                 .boxed_local(),
+            scenario!(scenarios, environment::a_pod_with_too_many_containers_is_rejected(node)).boxed_local(),
             scenario!(scenarios, images::image_can_be_mounted_as_volume(node)).boxed_local(),
         ])
         .await;
 
         // Runs alone, because it uses all image pull slots.
         scenario!(scenarios, images::pulls_run_in_parallel_with_node_credentials(node)).await;
+        // These run alone, because they use the namespace's whole share.
+        scenario!(scenarios, probes::exec_probes_take_turns_but_hooks_do_not(node)).await;
+        scenario!(scenarios, environment::environments_are_limited_for_the_namespace(node)).await;
         // Runs alone, because it fills the node.
         scenario!(scenarios, resources::a_full_node_defers_refuses_and_preempts(node)).await;
         scenarios.finish().unwrap();

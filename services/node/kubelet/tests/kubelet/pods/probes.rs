@@ -147,3 +147,29 @@ fn handle(request: &Request<hyper::body::Incoming>, healthy: bool) -> Response<a
     };
     response.unwrap()
 }
+
+pub async fn exec_probes_take_turns_but_hooks_do_not(node: &TestNode) {
+    let exec = |script: &str| json!({ "command": command(script) });
+    let all_hooks_run = "until [ $(grep -c hook /out/journal) = 18 ]; do sleep 0.5; done";
+    let fields = json!({
+        "lifecycle": { "preStop": { "exec": exec(&format!("head -c 100000 /dev/zero; note hook; {all_hooks_run}; note done")) } },
+        "readinessProbe": { "exec": exec("note probe; await_note release"), "timeoutSeconds": 600 },
+    });
+    let containers: Vec<_> =
+        (0..18).map(|number| container(&format!("c{number}"), IDLE, fields.clone())).collect();
+    node.create("turns", json!({ "containers": containers })).await;
+
+    let probes = || node.journal("turns").matches("probe").count();
+    node.wait_for("turns", "probed", |pod| {
+        pod.to_string().matches(r#""started":true"#).count() == 18 && probes() >= 16
+    })
+    .await;
+    node.exec("turns", "true").await;
+    assert_eq!(probes(), 16);
+
+    node.shell("echo release >> out/turns/journal");
+    node.ready("turns").await;
+    node.begin_deletion("turns", 600).await;
+    node.wait_deleted("turns").await;
+    assert_eq!(node.journal("turns").matches("done").count(), 18);
+}

@@ -20,11 +20,11 @@ use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 const ZLIB_START: [u8; 6] = [0x78, 0xbb, 0xe3, 0xc6, 0xa7, 0xc2];
 
 const VERSION: u16 = 0x8003;
-const SYN_STREAM: u16 = 1;
-const RST_STREAM: u16 = 3;
+pub const SYN_STREAM: u16 = 1;
+pub const RST_STREAM: u16 = 3;
 const PING: u16 = 6;
 const GO_AWAY: u16 = 7;
-const FLAG_FIN: u8 = 1;
+pub const FLAG_FIN: u8 = 1;
 
 /// Maximum size of the HTTP response head.
 const MAX_HEAD_BYTES: usize = 8 << 10;
@@ -174,7 +174,8 @@ impl SpdySender {
         self.writer.write_all(&frame).await
     }
 
-    pub async fn pong(&mut self, id: u32) -> io::Result<()> {
+    /// Sends a ping. With the ID of a received one, it is the response.
+    pub async fn ping(&mut self, id: u32) -> io::Result<()> {
         let mut frame = BytesMut::with_capacity(12);
         frame.put_u16(VERSION);
         frame.put_u16(PING);
