@@ -285,7 +285,7 @@ async fn a_pod_with_too_many_files_or_mounts_gets_none() {
     many_mounts.spec.as_mut().unwrap().containers[0].volume_mounts =
         serde_json::from_value(json!(vec![mount; 10_000])).unwrap();
 
-    for (pod, expected) in [(many_files, "more than 64 MiB"), (many_mounts, "more than 512 MiB")] {
+    for (pod, expected) in [(many_files, "more than 64 MiB"), (many_mounts, "its share of 512.0 MiB")] {
         let root = tempfile::tempdir().unwrap();
         let volumes = VolumeManager::new(root.path());
         let result = volumes.set_up(&pod, &FakeCluster { greeting: "" }, Timestamp::UNIX_EPOCH).await;
