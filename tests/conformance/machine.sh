@@ -1,5 +1,5 @@
 #!/bin/bash
-# The init process of a machine for upstream's node suite, whose specs change the machine that they run on.
+# The init process of a machine for upstream's node suite and the benchmark of a stock kubelet, which both change it.
 # Start it in new mount, PID, UTS and IPC namespaces, and in a network namespace that is not the host's.
 #
 # Usage: machine.sh ROOT CGROUP SHARED COMMAND...

@@ -28,6 +28,7 @@ mod rows;
 mod scheduling;
 mod server;
 mod services;
+mod stock_node;
 mod store;
 mod subject;
 mod table;
@@ -63,6 +64,7 @@ const SECTIONS: &[&str] = &[
     "backup",
     "services",
     "node",
+    "stock-node",
     "deployment",
     "namespace",
     "idle",
@@ -108,6 +110,8 @@ struct BenchArgs {
     #[command(flatten)]
     node: node::NodeBench,
     #[command(flatten)]
+    stock_node: stock_node::StockNodeBench,
+    #[command(flatten)]
     workloads: workloads::WorkloadsBench,
     #[command(flatten)]
     scheduling: scheduling::SchedulingBench,
@@ -147,7 +151,13 @@ struct BenchArgs {
 impl BenchArgs {
     fn is_selected(&self, section: &str) -> bool {
         if self.only.is_empty() {
-            return self.compare.upstream.is_none() || section == "compare";
+            let has_upstream = self.compare.upstream.is_some();
+            let has_stock_node = self.stock_node.stock_node.is_some();
+            return match section {
+                "stock-node" => has_stock_node,
+                "compare" if has_upstream => true,
+                _ => !has_upstream && !has_stock_node,
+            };
         }
         self.only.iter().any(|selected| selected == section)
     }
@@ -183,6 +193,9 @@ fn main() -> Result<()> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     if let Some(address) = arguments.floor_server {
         return runtime.block_on(compare::floor::serve(address));
+    }
+    if arguments.stock_node.in_closed_network {
+        return runtime.block_on(arguments.stock_node.compare(&arguments.binary));
     }
 
     let mut results = BenchResults::default();
@@ -277,6 +290,9 @@ fn main() -> Result<()> {
 
     if arguments.is_selected("node") && dev_testkit::is_root() {
         results.record("node", runtime.block_on(arguments.node.run(&arguments.binary)));
+    }
+    if arguments.is_selected("stock-node") {
+        results.record("stock node", arguments.stock_node.run(&arguments.binary).map(|()| Vec::new()));
     }
     if arguments.is_selected("services") && dev_testkit::is_root() {
         results.record("Services", arguments.services.run());

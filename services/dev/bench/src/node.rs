@@ -18,7 +18,7 @@ use crate::rows::millis;
 use crate::subject::proc_status_bytes;
 use crate::table::ResultRow;
 
-const PODS: &str = "/api/v1/namespaces/default/pods";
+pub const PODS: &str = "/api/v1/namespaces/default/pods";
 
 /// Time for the last statuses and events to be written before the agent counts as idle.
 const SETTLE_TIME: Duration = Duration::from_secs(3);
@@ -143,7 +143,7 @@ impl NodeBench {
 
 /// Creates one pod per `interval`. Returns the times from each request until a watch reports the pod as
 /// Running.
-async fn start_pods(
+pub async fn start_pods(
     api: &ApiClient,
     prefix: &str,
     count: usize,
@@ -207,7 +207,7 @@ async fn exec(tls: &tokio_rustls::TlsConnector, address: &str, url: &str, token:
 }
 
 /// Returns the CPU time of a process and its reaped children, in ticks of 10 ms.
-fn cpu_ticks(pid: i32) -> Result<u64> {
+pub fn cpu_ticks(pid: i32) -> Result<u64> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
     let fields = stat.rsplit_once(')').context("no name in stat")?.1.split_whitespace();
     Ok(fields.skip(11).take(4).map(str::parse::<u64>).sum::<Result<_, _>>()?)

@@ -173,8 +173,13 @@ impl MachineTicks {
 
 /// Reads a size from `/proc/PID/status`, in bytes.
 pub fn proc_status_bytes(pid: i32, field: &str) -> Result<u64> {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
-    let line = status.lines().find(|line| line.starts_with(field)).context("no such field")?;
+    proc_file_bytes(pid, "status", field)
+}
+
+/// Reads a size from a file in `/proc/PID` that has the format of `status`, in bytes.
+pub fn proc_file_bytes(pid: i32, file: &str, field: &str) -> Result<u64> {
+    let text = std::fs::read_to_string(format!("/proc/{pid}/{file}"))?;
+    let line = text.lines().find(|line| line.starts_with(field)).context("no such field")?;
     let kib: u64 = line.split_whitespace().nth(1).context("the field has no value")?.parse()?;
     Ok(kib * 1024)
 }

@@ -29,7 +29,7 @@ pub use fleet::{
 };
 pub use isolation::rerun_in_namespaces;
 pub use kubectl::{CommandOutput, Kubectl};
-pub use machine::{TestMachine, write_demo_image};
+pub use machine::{TestMachine, remove_cgroup, write_demo_image};
 pub use postgres::TestPostgres;
 pub use process::{
     children_of, command_line_of, command_with_death_signal, output_of, spawn_child, stdout_of,

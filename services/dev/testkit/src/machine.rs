@@ -81,10 +81,7 @@ impl Drop for TestMachine {
         if let Err(error) = ip(&format!("netns delete {}", self.netns)) {
             eprintln!("{error:#}");
         }
-        for hierarchy in fs::read_dir("/sys/fs/cgroup").into_iter().flatten().flatten() {
-            remove_cgroup(&hierarchy.path().join("roadstead").join(&self.name));
-        }
-        remove_cgroup(&Path::new("/sys/fs/cgroup/roadstead").join(&self.name));
+        remove_cgroup(&Path::new("roadstead").join(&self.name));
     }
 }
 
@@ -100,9 +97,11 @@ fn spawn_init(netns: &str, name: &str, dir: &Path) -> Result<(Child, i32)> {
     let script = r#"
         set -e
         mount -t tmpfs tmpfs /run
-        mkdir -p /run/netns /run/lock /var/lib/cni /var/lib/kubelet /etc/containerd/certs.d
-        mount -t tmpfs tmpfs /var/lib/kubelet
-        mount -t tmpfs tmpfs /etc/containerd/certs.d
+        mkdir -p /run/netns /run/lock /var/lib/cni
+        for dir in /var/lib/kubelet /etc/containerd/certs.d /etc/kubernetes/manifests; do
+            mkdir -p $dir
+            mount -t tmpfs tmpfs $dir
+        done
         mount --bind "$1" /var/lib/cni
         hostname "$0"
         echo here
@@ -146,11 +145,20 @@ fn ip(arguments: &str) -> Result<String> {
     crate::stdout_of(Command::new("ip").args(arguments.split(' ')))
 }
 
+/// Removes a cgroup without processes from every hierarchy. Its path is relative to the root cgroup.
+pub fn remove_cgroup(cgroup: &Path) {
+    let root = Path::new("/sys/fs/cgroup");
+    for hierarchy in fs::read_dir(root).into_iter().flatten().flatten() {
+        remove_cgroup_dir(&hierarchy.path().join(cgroup));
+    }
+    remove_cgroup_dir(&root.join(cgroup));
+}
+
 /// Removes a cgroup depth first, because only empty cgroups can be removed.
-fn remove_cgroup(dir: &Path) {
+fn remove_cgroup_dir(dir: &Path) {
     for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
         if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
-            remove_cgroup(&entry.path());
+            remove_cgroup_dir(&entry.path());
         }
     }
     let _ = fs::remove_dir(dir);
