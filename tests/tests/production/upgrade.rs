@@ -55,6 +55,7 @@ fn an_earlier_release_is_upgraded_rolled_back_and_finalized() -> Result<()> {
         fleet.check_pod_kept_running()?;
         ensure!(fleet.kubectl().ok(GET_CONTAINERS)? == containers, "a container was restarted");
         fleet.kubectl().ok("exec database -- ls /data/written-before")?;
+        roll_back_agent(fleet)?;
         check_old_data(fleet, &old_revision)?;
         ensure!(report.failures.is_empty(), "{report:?}");
         fleet.check_no_safeguard_fired()
@@ -178,6 +179,38 @@ fn update_agent(fleet: &ProductionFleet) -> Result<()> {
         ensure!(is_updated, "roadstead-node does not run `{command}`: {running}");
     }
     Ok(())
+}
+
+/// Kills the updated agent until its supervisor returns to the earlier release. That release must manage the pods of
+/// both, although the newer one has used the stock paths.
+fn roll_back_agent(fleet: &ProductionFleet) -> Result<()> {
+    let shop = fleet.kubectl();
+    shop.ok_with(&["apply", "-f", "-"], &POD_WITH_VOLUME.replace("name: database", "name: newer"))?;
+    eventually(|| shop.ok("exec newer -- sh -c echo>/data/written-after"))?;
+    let containers = shop.ok(GET_CONTAINERS)?;
+
+    let releases = fleet.node.dir_path("data/agent-update").display().to_string();
+    eventually_within(AGENT_UPDATE_TIMEOUT, || {
+        let agents = fleet.lab.run(&format!(
+            "for process in /proc/[0-9]*; do
+               case $(readlink $process/exe) in {releases}/*)
+                 if grep -qa node.run $process/cmdline; then kill -KILL ${{process#/proc/}}; fi ;;
+               esac
+             done
+             roadstead cluster agents shop --org acme"
+        ))?;
+        ensure!(agents.contains("rolled back"), "{agents}");
+        Ok(())
+    })?;
+
+    for pod in ["database", "newer"] {
+        eventually(|| shop.ok(&format!("exec {pod} -- ls /data/written-before /data/written-after")))?;
+        shop.ok(&format!("logs {pod}"))?;
+    }
+    ensure!(shop.ok(GET_CONTAINERS)? == containers, "the rollback has restarted a container");
+
+    shop.ok("delete pod newer --grace-period=1 --timeout=120s")?;
+    shop.ok("exec database -- ls /data/written-after").map(drop)
 }
 
 /// Uses the kubeconfigs that the earlier release has issued.
