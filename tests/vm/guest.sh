@@ -275,8 +275,8 @@ first_boot() {
     expect Evicted status writer reason
 
     step 'pods keep running while the agent restarts with a threshold for memory pressure'
-    available=$(kubectl get --raw /api/v1/nodes/guest/proxy/stats/summary | tr -d ' \n' |
-        sed 's/"memory":{/\n/' | sed -n 2p | grep -o '"availableBytes":[0-9]*' | head -n 1 | cut -d: -f2)
+    # Eviction counts the active file cache as available, but the Summary API does not.
+    available=$(($(grep ^MemAvailable: /proc/meminfo | tr -dc 0-9) * 1024))
     cp /var/lib/roadstead/node.yaml /root/node.yaml
     echo "machine: {evictionHard: {memory.available: '$((available - 400000000))'}}" >>/var/lib/roadstead/node.yaml
     systemctl restart roadstead-node
