@@ -219,7 +219,8 @@ fn execute(task: XtaskCommand) -> Result<()> {
                 eprintln!("xtask: some benchmarks cannot run: {error:#}");
             }
             let node = prepare_browser_tests();
-            run(cargo().args(["build", "--release", "--package", "roadstead", "--package", "dev-bench"]))?;
+            let packages = ["--package=roadstead", "--package=roadstead-node", "--package=dev-bench"];
+            run(cargo().args(["build", "--release"]).args(packages))?;
 
             let release = target_dir()?.join("release");
             let mut bench = std::process::Command::new(release.join("dev-bench"));
