@@ -3,7 +3,7 @@
 
 use std::fs::File;
 use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
-use std::net::TcpStream;
+use std::net::{TcpStream, UdpSocket};
 use std::process::{Child, Stdio};
 
 use anyhow::{Context, Result, ensure};
@@ -59,6 +59,7 @@ fn a_machine_works_behind_a_proxy_and_a_firewall_until_it_is_revoked() -> Result
     scenarios.run("registry", || pulls_through_the_proxy(&kubectl, &machine, &registry));
     scenarios.run("logs", || followed_logs_leave_room_for_others(&kubectl));
     scenarios.run("connections", || a_namespace_has_one_share_of_api_connections(&kubectl));
+    scenarios.run("conntrack", || a_full_conntrack_table_is_trimmed(&kubectl, &machine));
     scenarios.run("firewall", || pods_pass_the_firewall(&kubectl, &machine));
     scenarios.run("revocation", || {
         is_revoked_for_good(&fleet, &machine)?;
@@ -220,16 +221,47 @@ fn pod_network(kubectl: &Kubectl, pod: &str) -> Result<File> {
 
 /// Opens connections to the `kubernetes` Service from a pod's network. A process for each would be too slow.
 fn connect_to_api(network: &File, count: usize) -> Result<Vec<TcpStream>> {
-    let connect = || {
-        nix::sched::setns(network, nix::sched::CloneFlags::CLONE_NEWNET)?;
-        let open = |_| -> Result<TcpStream> {
-            let stream = TcpStream::connect("10.96.0.1:443")?;
-            stream.set_nonblocking(true)?;
-            Ok(stream)
-        };
-        (0..count).map(open).collect()
+    let open = |_| -> Result<TcpStream> {
+        let stream = TcpStream::connect("10.96.0.1:443")?;
+        stream.set_nonblocking(true)?;
+        Ok(stream)
     };
-    std::thread::scope(|scope| scope.spawn(connect).join().expect("the thread does not panic"))
+    in_network(network, || (0..count).map(open).collect())
+}
+
+fn in_network<T: Send>(network: &File, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
+    let enter = || {
+        nix::sched::setns(network, nix::sched::CloneFlags::CLONE_NEWNET)?;
+        work()
+    };
+    std::thread::scope(|scope| scope.spawn(enter).join().expect("the thread does not panic"))
+}
+
+/// The table's capacity is a setting of the whole kernel, so a mount only makes it look small to this machine.
+fn a_full_conntrack_table_is_trimmed(kubectl: &Kubectl, machine: &TestMachine) -> Result<()> {
+    const SETTINGS: &str = "/proc/sys/net/netfilter";
+    sh(
+        machine,
+        &format!(
+            "echo 600 > {SETTINGS}/nf_conntrack_udp_timeout
+             echo 5000 > /run/capacity; mount --bind /run/capacity {SETTINGS}/nf_conntrack_max"
+        ),
+    )?;
+
+    let neighbor = kubectl.ok("get pod modest -o jsonpath={.status.podIP}")?;
+    in_network(&pod_network(kubectl, "greedy")?, || {
+        let socket = UdpSocket::bind("0.0.0.0:0")?;
+        Ok((10_000..15_000).try_for_each(|port| socket.send_to(b"?", (neighbor.as_str(), port)).map(drop))?)
+    })?;
+
+    kubectl.wait_for_output("-n greedy get events", "TooManyTrackedConnections", WAIT_TIMEOUT)?;
+    eventually(|| {
+        let count: usize = sh(machine, &format!("cat {SETTINGS}/nf_conntrack_count"))?.trim().parse()?;
+        ensure!(count < 4500, "the table has {count} entries");
+        Ok(())
+    })?;
+    sh(machine, &format!("nft list table inet roadstead-conntrack; umount {SETTINGS}/nf_conntrack_max"))?;
+    check_api_is_reachable(kubectl)
 }
 
 fn pods_pass_the_firewall(kubectl: &Kubectl, machine: &TestMachine) -> Result<()> {

@@ -3,11 +3,12 @@
 //!
 //! The agent calls [`start`], which adopts a running dataplane or starts one. One with another binary or other settings
 //! is replaced by a successor, which takes over its sockets. [`run`] is the dataplane itself, and `channel` is the
-//! protocol between the two.
+//! protocol between the two. [`conntrack`] keeps one namespace from filling the connection tracking table.
 //!
 //! Not here: Service and policy rules, and routes. They are in the kernel, which keeps them without any process.
 
 mod channel;
+pub mod conntrack;
 mod dns;
 mod listeners;
 mod pods;

@@ -36,7 +36,7 @@ use crate::channel::{
     ControlChannel, DataplaneLaunch, DataplaneRequest, DataplaneStatus, DataplaneUpdate, ServiceSockets,
 };
 use crate::pods::NodePods;
-use crate::{LOCK_FILE, dns, tunnel};
+use crate::{LOCK_FILE, conntrack, dns, tunnel};
 
 /// Time for a successor to read the cluster. It then exits, and the agent starts another one with fresh credentials.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(60);
@@ -124,6 +124,8 @@ async fn serve() -> io::Result<()> {
     };
     let health = retired.clone().run_until_cancelled_owned(serve_health(control.health_ports.subscribe()));
     tasks.spawn(async move { health.await.unwrap_or_default() });
+    let guard = retired.clone().run_until_cancelled_owned(conntrack::run(pods.clone(), events.clone()));
+    tasks.spawn(async move { guard.await.unwrap_or_default() });
 
     // Separate tasks, so that a flood of one kind does not delay the others.
     let serving = TaskTracker::new();

@@ -58,6 +58,11 @@ impl PodDirectory {
     pub fn contains(&self, address: IpAddr) -> bool {
         self.0.borrow().contains_key(&address)
     }
+
+    /// Returns a copy of all addresses with their namespaces.
+    pub fn snapshot(&self) -> HashMap<IpAddr, Arc<str>> {
+        self.0.borrow().clone()
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]

@@ -23,4 +23,5 @@ pub mod rules;
 
 pub use compile::{LocalService, ProxyNodeConfig};
 pub use health::{HealthPorts, HealthServers, HealthStatus};
+pub use kernel::flows::{TrackedFlow, delete_flows, list_flows};
 pub use proxy::ServiceProxy;

@@ -155,6 +155,7 @@ pub async fn clean_up() -> Result<(), CommandError> {
         .and(Underlay::remove().await)
         .and(PolicyEnforcer::remove().await)
         .and(node_network::firewall::remove().await)
+        .and(node_dataplane::conntrack::remove_rules().await)
 }
 
 /// Removes a part of the built-in pod network, with retries, and returns when the cluster uses that network
