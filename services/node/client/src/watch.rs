@@ -39,6 +39,9 @@ const FORBIDDEN_RETRY_DELAY: Duration = Duration::from_secs(5);
 /// over 100 MiB.
 const SELECTED_PAGE_SIZE: u32 = 8;
 
+/// The page size of NetworkPolicies. A page is decoded at once, and one policy can take 25 MiB.
+const POLICY_PAGE_SIZE: u32 = 16;
+
 /// Clients for the two identities of a node.
 #[derive(Clone)]
 pub struct WatchClients {
@@ -96,6 +99,9 @@ pub async fn run_watch<K>(
     let resource = apis.first().map_or("", Api::resource_url);
     let config = match fields {
         Some(fields) => watcher::Config::default().fields(&fields).page_size(SELECTED_PAGE_SIZE),
+        None if resource.ends_with("/networkpolicies") => {
+            watcher::Config::default().page_size(POLICY_PAGE_SIZE)
+        }
         None => watcher::Config::default(),
     };
     let key = |object: &K| {

@@ -16,9 +16,11 @@
 pub mod admin;
 mod compile;
 mod enforcer;
+mod memory;
 pub mod model;
 mod ruleset;
 
 pub use compile::compile;
 pub use enforcer::PolicyEnforcer;
+pub use memory::PolicyMemory;
 pub use ruleset::Ruleset;

@@ -10,6 +10,7 @@ use k8s_openapi::api::networking::v1::NetworkPolicySpec;
 use node_network::Subnet;
 use serde::Deserialize;
 
+use crate::PolicyMemory;
 use crate::admin::{NodeInfo, PolicyTier};
 
 /// Annotation on the EndpointSlices in `kube-system` that the control plane writes for policies. Its value is
@@ -31,6 +32,8 @@ pub struct PolicyInputs {
     /// This node's pod CIDRs. Empty until they are known.
     pub pod_cidrs: Vec<Subnet>,
     pub policies: WatchedObjects<NetworkPolicySpec>,
+    /// The memory that `policies` take, for those that [`PolicyInputs::set_policy`] has stored.
+    pub policy_memory: PolicyMemory,
     /// AdminNetworkPolicies, which are evaluated before `policies`.
     pub admin: PolicyTier,
     /// The BaselineAdminNetworkPolicy, for pods that `policies` do not isolate.
@@ -98,6 +101,24 @@ pub struct NodeLocalService {
 }
 
 impl PolicyInputs {
+    /// Stores a NetworkPolicy, or removes it if `spec` is `None`. Returns true if anything changed.
+    ///
+    /// A policy that exceeds the memory of its namespace loses its rules. It still isolates its pods.
+    pub fn set_policy(&mut self, key: ObjectKey, spec: Option<&NetworkPolicySpec>) -> bool {
+        let was_oversized = self.policy_memory.release(&key);
+        let kept = spec.map(|spec| self.policy_memory.admit(&key, spec));
+        let is_oversized = self.policy_memory.is_oversized(&key);
+        self.policies.set(key, kept) || is_oversized != was_oversized
+    }
+
+    /// Marks the list of NetworkPolicies as synced, and removes those that are not in `present`.
+    pub fn mark_policies_synced(&mut self, present: &HashSet<ObjectKey>) {
+        for key in self.policies.items.keys().filter(|key| !present.contains(key)) {
+            self.policy_memory.release(key);
+        }
+        self.policies.mark_synced(present);
+    }
+
     /// Returns true if a policy of any kind exists. Otherwise pods and namespaces do not need to be watched.
     pub fn has_policies(&self) -> bool {
         !self.policies.is_empty() || self.has_admin_policies()

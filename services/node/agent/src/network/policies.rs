@@ -10,7 +10,7 @@ use base_net::tasks::TaskGroup;
 use futures::FutureExt;
 use k8s_openapi::api::core::v1::{ContainerPort, Namespace, Pod};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
-use k8s_openapi::api::networking::v1::NetworkPolicy;
+use k8s_openapi::api::networking::v1::{NetworkPolicy, NetworkPolicySpec};
 use kube::{Api, ResourceExt};
 use node_client::watch::{ObjectEvent, run_watch};
 use node_kubelet::PodAddressHook;
@@ -49,14 +49,23 @@ pub fn start(
     tasks.spawn(rejections::report(network.clone(), &rejections::POLICIES, enforcer.rejected_policies()));
     tasks.spawn(async move {
         let policies = run_watch::<NetworkPolicy>(watch_clients.apis(Api::all), None, |event| {
-            enforcer.update(|inputs| {
-                apply_event(&mut inputs.policies, &event, |policy| {
-                    Some(policy.spec.clone().unwrap_or_default())
-                })
-            });
+            enforcer.update(|inputs| apply_policy_event(inputs, event));
         });
         tokio::join!(policies, enforce_unless_replaced(&enforcer, &settings));
     });
+}
+
+fn apply_policy_event(inputs: &mut PolicyInputs, event: ObjectEvent<'_, NetworkPolicy>) -> bool {
+    match event {
+        ObjectEvent::Applied(key, policy) => {
+            inputs.set_policy(key, Some(policy.spec.as_ref().unwrap_or(&NetworkPolicySpec::default())))
+        }
+        ObjectEvent::Deleted(key, _) => inputs.set_policy(key, None),
+        ObjectEvent::Synced(present) => {
+            inputs.mark_policies_synced(present);
+            true
+        }
+    }
 }
 
 async fn enforce_unless_replaced(enforcer: &PolicyEnforcer, settings: &NetworkSettings) {

@@ -35,8 +35,9 @@ pub const POLICIES: RejectedKind = RejectedKind {
     reason: "PolicyTooLarge",
     message: |node, count| {
         format!(
-            "The namespace's NetworkPolicies need more rules or addresses than it may have on node {node}. The largest \
-             of them ({count} in all) isolate their pods there, and allow less than they say. Merge or remove some rules."
+            "The namespace's NetworkPolicies need more rules, addresses or memory than it may have on node {node}. The \
+             largest of them ({count} in all) isolate their pods there, and allow less than they say. Merge or remove \
+             some rules."
         )
     },
     is_cluster_wide: false,

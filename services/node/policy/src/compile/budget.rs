@@ -29,7 +29,10 @@ pub(super) fn rejected_policies(cluster: &PolicyInputs) -> BTreeSet<ObjectKey> {
     let selecting = cluster.policies.items.iter().filter(|((namespace, _), spec)| {
         local_pods.values().any(|pod| policy_selects_pod(namespace, spec, pod))
     });
-    let costs = selecting.map(|(key, spec)| (&key.0, policy_cost(spec), key));
+    let costs = selecting.map(|(key, spec)| {
+        let cost = if cluster.policy_memory.is_oversized(key) { usize::MAX } else { policy_cost(spec) };
+        (&key.0, cost, key)
+    });
     over_budget(costs, MAX_NAMESPACE_RULES, MAX_NODE_RULES).into_iter().cloned().collect()
 }
 
@@ -113,6 +116,22 @@ mod tests {
                 assert!(ruleset.sets.len() <= rules + 5, "{count} {shape}");
             }
         }
+    }
+
+    #[test]
+    fn a_policy_that_has_lost_its_rules_is_reported_and_isolates_its_pods() {
+        let mut cluster = cluster([("red/a".to_owned(), json!([])), ("blue/a".to_owned(), json!([{}]))]);
+        let deny_all = compile(&cluster).unwrap().transaction(None);
+
+        let key = ("red".to_owned(), "a".to_owned());
+        let everyone = json!({"key": "a", "operator": "NotIn", "values": vec!["b"; 1_200_000]});
+        let ingress = json!([{"from": [{"podSelector": {"matchExpressions": [everyone]}}]}]);
+        let spec = from_value(json!({"policyTypes": ["Ingress"], "ingress": ingress})).unwrap();
+        assert!(cluster.set_policy(key.clone(), Some(&spec)));
+
+        let ruleset = compile(&cluster).unwrap();
+        assert_eq!(ruleset.transaction(None), deny_all);
+        assert_eq!(ruleset.rejected, [key].into());
     }
 
     #[test]
