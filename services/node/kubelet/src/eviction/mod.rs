@@ -182,8 +182,8 @@ async fn observe_signals(
 
 /// Evicts pods that exceed their storage limits. Returns true if a pod was evicted.
 async fn enforce_storage_limits(kubelet: &Arc<KubeletContext>, pods: &PodManager) -> bool {
-    let mut limited = evictable_pods(kubelet, pods);
-    limited.retain(|pod| ranking::has_storage_limit(pod));
+    let mut limited = unfinished_pods(kubelet, pods);
+    limited.retain(|pod| !pod.is_critical() && ranking::has_storage_limit(pod));
     let disks = disk::measure(kubelet, pods, &limited).await;
     let mut evictions = Vec::new();
     for (pod, disk) in limited.iter().zip(&disks) {
@@ -216,14 +216,9 @@ async fn relieve_pressure(
         let Some(remaining_shortage) = observe_signals(kubelet, history).await else { return };
         shortage = remaining_shortage;
     }
-    let ThresholdBreach { signal, threshold, available } = shortage;
-    let candidates = evictable_pods(kubelet, pods);
-    let usages = measure_pod_usage(kubelet, pods, &candidates, signal).await;
-    let shortfall = threshold.min_available.saturating_sub(available);
-    let Some(index) = ranking::choose(&usages, shortfall) else { return };
-    let pod = &candidates[index];
-    let usage = usages[index];
+    let Some((pod, usage)) = choose_pod(kubelet, pods, shortage).await else { return };
 
+    let ThresholdBreach { signal, threshold, available, .. } = shortage;
     let resource = signal.resource();
     let min_available = format_binary(threshold.min_available);
     let available = format_binary(available);
@@ -246,10 +241,34 @@ async fn relieve_pressure(
     evict(
         kubelet,
         pods,
-        pod,
+        &pod,
         PodTermination { grace_s, disruption: true, ..PodTermination::new(EVICTED, message) },
     )
     .await;
+}
+
+/// Returns the pod to evict, with its usage of the resource that is low.
+async fn choose_pod(
+    kubelet: &Arc<KubeletContext>,
+    pods: &PodManager,
+    ThresholdBreach { signal, threshold, available, capacity }: ThresholdBreach,
+) -> Option<(Arc<Pod>, PodUsage)> {
+    // Any user who may create pods can give them a system PriorityClass, so that alone is no protection.
+    let mut candidates = unfinished_pods(kubelet, pods);
+    candidates.retain(|pod| !(pod.is_static() || (pod.is_critical() && pod.namespace() == "kube-system")));
+    let usages = measure_pod_usage(kubelet, pods, &candidates, signal).await;
+    let mut measured: Vec<_> = candidates.into_iter().zip(usages).collect();
+
+    let grouped: Vec<_> =
+        measured.iter().map(|(pod, usage)| (pod.namespace(), pod.is_critical(), *usage)).collect();
+    if let Some(index) = ranking::choose_critical(&grouped, capacity) {
+        return Some(measured.swap_remove(index));
+    }
+
+    measured.retain(|(pod, _)| !pod.is_critical());
+    let usages: Vec<_> = measured.iter().map(|(_, usage)| *usage).collect();
+    let index = ranking::choose(&usages, threshold.min_available.saturating_sub(available))?;
+    Some(measured.swap_remove(index))
 }
 
 async fn measure_pod_usage(
@@ -259,7 +278,7 @@ async fn measure_pod_usage(
     signal: EvictionSignal,
 ) -> Vec<PodUsage> {
     let on_disk = if signal.condition() == DISK_PRESSURE { candidates } else { &[] };
-    let disks = disk::measure(kubelet, pods, on_disk).await;
+    let disks = disk::measure_with_deleted_files(kubelet, pods, on_disk).await;
     let has_separate_image_fs = stats::node::has_separate_image_fs(kubelet);
 
     let measure = |(index, pod): (usize, &Arc<Pod>)| {
@@ -283,9 +302,9 @@ async fn measure_pod_usage(
 }
 
 /// As upstream, a pod that is already terminating can be chosen, so that no other pod is evicted in its place.
-fn evictable_pods(kubelet: &KubeletContext, pods: &PodManager) -> Vec<Arc<Pod>> {
+fn unfinished_pods(kubelet: &KubeletContext, pods: &PodManager) -> Vec<Arc<Pod>> {
     let all_pods = pods.all().into_iter().map(|(pod, _)| pod);
-    all_pods.filter(|pod| !pod.is_critical() && !gc::files::has_ended(kubelet, pods, pod)).collect()
+    all_pods.filter(|pod| !gc::files::has_ended(kubelet, pods, pod)).collect()
 }
 
 /// Evicts a pod and waits until its processes and files are gone, so that the next check does not evict another

@@ -1,6 +1,7 @@
 //! Pure functions that choose pods to evict, for node pressure or for exceeding their own storage limits.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::{Container, Pod};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
@@ -10,6 +11,10 @@ use super::thresholds::EvictionSignal;
 use crate::pod::PodExt;
 use crate::resources::amounts;
 use crate::stats::disk::PodDisk;
+
+/// The critical pods of a namespace are protected while they exceed their requests by at most the node's capacity
+/// divided by this. Network and storage add-ons often have no requests, and use far less.
+const CRITICAL_EXCESS_DIVISOR: u64 = 4;
 
 /// A pod's usage of the resource that is low.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -39,6 +44,24 @@ pub fn choose(usages: &[PodUsage], shortfall: u64) -> Option<usize> {
     let is_complete = usages.iter().all(|usage| !usage.is_partial);
     let candidates = usages.iter().enumerate().filter(|(_, usage)| is_complete || usage.used > shortfall);
     candidates.min_by_key(|(_, usage)| usage.rank()).map(|(index, _)| index)
+}
+
+/// Returns the index of the critical pod to evict before any other pod, if the critical pods of one namespace exceed
+/// their requests by far, and by more than any other namespace's pods. Each of `pods` has its namespace and whether it
+/// is critical. `capacity` is the node's.
+///
+/// Upstream never evicts a critical pod, so one that fills the disk makes the node evict all others.
+pub fn choose_critical(pods: &[(&str, bool, PodUsage)], capacity: u64) -> Option<usize> {
+    let excess = |index: &usize| pods[*index].2.used.saturating_sub(pods[*index].2.requested.unwrap_or(0));
+    let mut groups = BTreeMap::<(&str, bool), Vec<usize>>::new();
+    for (index, (namespace, is_critical, _)) in pods.iter().enumerate() {
+        groups.entry((namespace, *is_critical)).or_default().push(index);
+    }
+
+    let total = |group: &[usize]| group.iter().map(excess).sum::<u64>();
+    let ((_, is_critical), largest) = groups.into_iter().max_by_key(|(_, group)| total(group))?;
+    let is_unprotected = is_critical && total(&largest) > capacity / CRITICAL_EXCESS_DIVISOR;
+    largest.into_iter().max_by_key(excess).filter(|_| is_unprotected)
 }
 
 /// Returns the part of a pod's disk usage that is on the file system of `signal`.
@@ -146,6 +169,24 @@ mod tests {
                 |&(priority, used, is_partial)| PodUsage { priority, used, requested: Some(0), is_partial };
             let usages: Vec<PodUsage> = pods.iter().map(usage).collect();
             assert_eq!(choose(&usages, 100), expected, "{pods:?}");
+        }
+    }
+
+    #[test]
+    fn critical_pods_are_protected_until_their_namespace_takes_a_quarter_beyond_its_requests() {
+        for (pods, expected) in [
+            (&[("red", true, 250, 0), ("blue", true, 250, 0)][..], None),
+            (&[("red", true, 900, 700)], None),
+            (&[("red", true, 251, 0)], Some(0)),
+            (&[("red", true, 300, 0), ("blue", false, 200, 0), ("blue", false, 200, 0)], None),
+            (&[("blue", false, 200, 0), ("red", true, 120, 0), ("red", true, 140, 0)], Some(2)),
+        ] {
+            let usage = |&(namespace, is_critical, used, requested)| {
+                let usage = PodUsage { priority: 0, used, requested: Some(requested), is_partial: false };
+                (namespace, is_critical, usage)
+            };
+            let usages: Vec<_> = pods.iter().map(usage).collect();
+            assert_eq!(choose_critical(&usages, 1000), expected, "{pods:?}");
         }
     }
 

@@ -114,6 +114,7 @@ pub struct ThresholdBreach {
     pub signal: EvictionSignal,
     pub threshold: EvictionThreshold,
     pub available: u64,
+    pub capacity: u64,
 }
 
 /// State from earlier observations. Times are monotonic.
@@ -158,7 +159,7 @@ impl ThresholdHistory {
                     }
                 }
                 self.reclaiming.insert((signal, threshold.grace));
-                shortage.get_or_insert(ThresholdBreach { signal, threshold, available });
+                shortage.get_or_insert(ThresholdBreach { signal, threshold, available, capacity });
             }
         }
         shortage

@@ -292,7 +292,8 @@ impl CgroupManager {
         true
     }
 
-    fn processes(&self, path: &str) -> BTreeSet<i32> {
+    /// Returns the processes in and below the cgroup at `path`.
+    pub(crate) fn processes(&self, path: &str) -> BTreeSet<i32> {
         let mut processes = BTreeSet::new();
         for mount in self.mounts() {
             collect_processes(&mount.join(path.trim_start_matches('/')), &mut processes);

@@ -13,6 +13,7 @@ use futures::future::join_all;
 use k8s_openapi::api::core::v1::Pod;
 use node_volumes::{DiskUsage, disk_usage};
 
+use super::deleted_files::{self, DeletedFiles};
 use crate::context::KubeletContext;
 use crate::pod::PodExt;
 use crate::pods::PodManager;
@@ -29,6 +30,8 @@ pub struct PodDisk {
     pub empty_dirs: BTreeMap<String, DiskUsage>,
     /// `/etc/hosts` and termination messages, which containers can grow without limit.
     pub mounted_files: DiskUsage,
+    /// Files that are deleted but still open. Only [`measure_with_deleted_files`] finds them.
+    pub deleted: DeletedFiles,
     /// True if writable layers are missing, because the runtime has not said where they are.
     pub is_partial: bool,
 }
@@ -47,12 +50,14 @@ impl PodDisk {
     /// Returns the usage in the kubelet's directory.
     pub fn on_node_fs(&self) -> DiskUsage {
         let logs = self.containers.values().map(|usage| usage.logs);
-        sum(logs.chain(self.empty_dirs.values().copied()).chain([self.mounted_files]))
+        sum(logs
+            .chain(self.empty_dirs.values().copied())
+            .chain([self.mounted_files, self.deleted.on_node_fs]))
     }
 
     /// Returns the usage in the runtime's directory.
     pub fn on_image_fs(&self) -> DiskUsage {
-        sum(self.containers.values().map(|usage| usage.rootfs))
+        sum(self.containers.values().map(|usage| usage.rootfs).chain([self.deleted.on_image_fs]))
     }
 }
 
@@ -83,6 +88,34 @@ pub async fn measure(
     let count =
         move || selected.iter().zip(layers).map(|(pod, layers)| measure_pod(&kubelet, pod, layers)).collect();
     tokio::task::spawn_blocking(count).await.unwrap_or_default()
+}
+
+/// Like [`measure`], with the deleted files that the pods keep open.
+///
+/// Those may be on a persistent volume that shares the node's disk. They therefore count when the disk is low, but not
+/// toward a pod's own limits.
+pub async fn measure_with_deleted_files(
+    kubelet: &Arc<KubeletContext>,
+    pods: &PodManager,
+    selected: &[Arc<Pod>],
+) -> Vec<PodDisk> {
+    let mut disks = measure(kubelet, pods, selected).await;
+    for (pod, disk) in selected.iter().zip(&mut disks) {
+        let cgroup = kubelet.cgroups.pod_path(pod);
+        let namespace_size = selected.iter().filter(|other| other.namespace() == pod.namespace()).count();
+        let max_references = deleted_files::MAX_REFERENCES / namespace_size;
+
+        let kubelet = kubelet.clone();
+        let find = move || {
+            deleted_files::measure(
+                &kubelet.cgroups.processes(&cgroup),
+                &kubelet.config.root_dir,
+                max_references,
+            )
+        };
+        disk.deleted = tokio::task::spawn_blocking(find).await.unwrap_or_default();
+    }
+    disks
 }
 
 /// Returns `None` if the runtime does not respond, or if a restarted kubelet has not observed the pod yet.

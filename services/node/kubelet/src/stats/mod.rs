@@ -4,6 +4,7 @@
 //! is not queried, because that would wake every shim. `summary` and `prometheus` format the result.
 
 pub mod cgroup;
+pub mod deleted_files;
 pub mod disk;
 mod io;
 pub mod node;

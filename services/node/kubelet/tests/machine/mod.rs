@@ -117,6 +117,8 @@ async fn run_scenarios(scenarios: &Scenarios, rig: &mut NodeRig) {
     scenario!(scenarios, recovery::the_node_stays_ready_while_containerd_is_away(rig)).await;
     scenario!(scenarios, recovery::a_disk_at_95_percent_evicts_only_the_writer(rig)).await;
     scenario!(scenarios, recovery::a_disk_that_an_empty_dir_fills_is_freed(rig)).await;
+    scenario!(scenarios, recovery::a_disk_that_a_deleted_file_fills_is_freed(rig)).await;
+    scenario!(scenarios, recovery::a_critical_pod_that_fills_the_disk_is_evicted(rig)).await;
     scenario!(scenarios, recovery::a_fork_bomb_is_evicted(rig)).await;
     recovery::clean_up(rig).await;
     scenario!(scenarios, pressure::a_pod_over_its_storage_limit_is_evicted(rig)).await;

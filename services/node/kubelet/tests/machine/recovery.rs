@@ -27,6 +27,13 @@ pub async fn a_disk_that_an_empty_dir_fills_is_freed(rig: &mut NodeRig) {
     fill_disk(rig, "fills-empty-dir", "cat /dev/zero >> /v/x", "ephemeral-storage", false).await;
 }
 
+pub async fn a_disk_that_a_deleted_file_fills_is_freed(rig: &mut NodeRig) {
+    for (name, file) in [("hides-in-empty-dir", "/v/x"), ("hides-in-root", "/x")] {
+        let script = format!("[ $open ] || {{ exec 3> {file}; rm {file}; open=1; }}; cat /dev/zero >&3");
+        fill_disk(rig, name, &script, "ephemeral-storage", false).await;
+    }
+}
+
 pub async fn a_disk_that_a_container_fills_is_freed(rig: &mut NodeRig) {
     fill_disk(rig, "fills-root", "cat /dev/zero >> /x", "ephemeral-storage", true).await;
     fill_disk(rig, "fills-hosts", "cat /dev/zero >> /etc/hosts", "ephemeral-storage", false).await;
@@ -55,6 +62,17 @@ pub async fn a_disk_at_95_percent_evicts_only_the_writer(rig: &mut NodeRig) {
     start(rig, "writer", &script).await;
 
     expect_failed(rig, "writer", "Evicted", "low on resource: ephemeral-storage").await;
+    expect_recovery(rig, "DiskPressure", &quiet).await;
+}
+
+pub async fn a_critical_pod_that_fills_the_disk_is_evicted(rig: &mut NodeRig) {
+    let quiet = prepare(rig).await;
+    let available = disk(rig).blocks_available() * disk(rig).fragment_size();
+    let script = format!("head -c {} /dev/zero > /x; exec sleep 999", available * 3 / 4);
+    let spec = json!({ "priorityClassName": "system-node-critical" });
+    rig.create_pod("claims-priority", spec, json!({ "command": ["sh", "-c", script] })).await;
+
+    expect_failed(rig, "claims-priority", "Evicted", "low on resource: ephemeral-storage").await;
     expect_recovery(rig, "DiskPressure", &quiet).await;
 }
 
