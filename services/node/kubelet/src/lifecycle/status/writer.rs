@@ -227,6 +227,30 @@ fn condition_changes(old: &[PodCondition], new: &[PodCondition]) -> Vec<Value> {
 mod tests {
     use super::*;
 
+    /// A pod is deleted only once its final status has been flushed.
+    #[tokio::test(start_paused = true)]
+    async fn only_a_status_that_can_never_be_stored_is_given_up() {
+        for (code, message, is_given_up) in [
+            (413, "Request entity too large", true),
+            (500, "etcdserver: request is too large", true),
+            (500, "etcdserver: leader changed", false),
+        ] {
+            let refuse = tower::service_fn(move |_| async move {
+                let status =
+                    json!({ "kind": "Status", "status": "Failure", "code": code, "message": message });
+                http::Response::builder()
+                    .status(code)
+                    .body(kube::client::Body::from(status.to_string().into_bytes()))
+            });
+            let writer = StatusWriter::start(kube::Client::new(refuse, "default"));
+
+            let pod = json!({ "metadata": { "namespace": "default", "name": "web" } });
+            let status = PodStatus { phase: Some("Failed".to_owned()), ..PodStatus::default() };
+            writer.set(Arc::new(serde_json::from_value(pod).unwrap()), status);
+            assert_eq!(writer.flush(Duration::from_secs(60)).await, is_given_up, "{message}");
+        }
+    }
+
     #[test]
     fn patch_removes_stale_fields_and_keeps_foreign_conditions() {
         let status = |conditions: Value| {
