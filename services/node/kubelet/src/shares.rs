@@ -20,6 +20,8 @@ const MAX_CONTAINERS: usize = 256;
 const MAX_HOST_PORTS: usize = 1024;
 /// Each sync copies the Pod. This is room for 2,000 volumes or 20,000 variables.
 const MAX_POD_MIB: usize = 8;
+/// No registry accepts a longer reference, but the API server does.
+const MAX_IMAGE_NAME_BYTES: usize = 512;
 
 /// The average memory of a decoded list item and of a map entry, apart from their text.
 const ITEM_BYTES: usize = 256;
@@ -114,6 +116,32 @@ pub fn placeholder(pod: Pod, reason: String) -> Pod {
     Pod { metadata, spec: Some(PodSpec::default()), status }
 }
 
+/// Resets the fields that a user can extend in an existing pod to those of `earlier`. Returns true if the pod has
+/// changed.
+pub fn undo_growth(pod: &mut Pod, earlier: &Pod) -> bool {
+    fn reset<T: Clone + PartialEq>(field: &mut T, earlier: &T) -> bool {
+        std::mem::replace(field, earlier.clone()) != *earlier
+    }
+
+    let metadata = &mut pod.metadata;
+    let mut has_changed = reset(&mut metadata.labels, &earlier.metadata.labels)
+        | reset(&mut metadata.annotations, &earlier.metadata.annotations)
+        | reset(&mut metadata.finalizers, &earlier.metadata.finalizers)
+        | reset(&mut metadata.owner_references, &earlier.metadata.owner_references);
+
+    let Some((spec, earlier)) = pod.spec.as_mut().zip(earlier.spec.as_ref()) else { return has_changed };
+    has_changed |= reset(&mut spec.tolerations, &earlier.tolerations);
+
+    let containers = spec.containers.iter_mut().chain(spec.init_containers.iter_mut().flatten());
+    let earlier_containers = earlier.containers.iter().chain(earlier.init_containers.iter().flatten());
+    for (container, earlier) in containers.zip(earlier_containers) {
+        if container.image.as_ref().is_some_and(|image| image.len() > MAX_IMAGE_NAME_BYTES) {
+            has_changed |= reset(&mut container.image, &earlier.image);
+        }
+    }
+    has_changed
+}
+
 /// Returns the reason of a [`placeholder`], or `None` for any other pod.
 pub fn refusal(pod: &Pod) -> Option<&str> {
     // A user can set the annotation too, but a real pod has a container.
@@ -177,6 +205,17 @@ mod tests {
                 (Err(message), Some(part)) if message.contains(part) => {}
                 (actual, _) => panic!("expected {expected:?}, and got {actual:?}"),
             }
+        }
+    }
+
+    #[test]
+    fn a_pod_over_its_limit_gets_a_new_image_unless_the_name_is_too_long() {
+        let with_image =
+            |image: &str| pod("blue", 0, json!({ "containers": [{ "name": "a", "image": image }] }));
+        for (image, expected) in [("web:2", "web:2"), (&"x".repeat(1000), "web:1")] {
+            let mut updated = with_image(image);
+            assert_eq!(undo_growth(&mut updated, &with_image("web:1")), image != expected);
+            assert_eq!(updated, with_image(expected));
         }
     }
 

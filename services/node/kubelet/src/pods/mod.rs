@@ -19,6 +19,7 @@ use tokio::sync::Notify;
 
 use self::manifests::ManifestDirectory;
 use crate::context::KubeletContext;
+use crate::events::EventType;
 use crate::lifecycle::worker::{DesiredPod, PodSnapshot, PodWorker, WorkerHandle};
 use crate::lifecycle::worker_state::PodTermination;
 use crate::pod::PodExt;
@@ -259,7 +260,7 @@ impl PodManager {
     }
 
     /// Charges a received Pod to its namespace, and returns the object to keep. A pod that does not fit is replaced by
-    /// a placeholder, unless it has been admitted.
+    /// a placeholder. One that has been admitted keeps running, without the update that made it too large.
     fn charge(&self, mut pod: Pod) -> Pod {
         // Managed fields are often more than half of the object, and are not used here.
         pod.metadata.managed_fields = None;
@@ -275,10 +276,16 @@ impl PodManager {
 
         let has_started = pod.status.as_ref().is_some_and(|status| status.container_statuses.is_some());
         let is_admitted = tracked.is_some() || has_started || (pod.is_acknowledged() && !pod.is_terminal());
-        match self.kubelet.shares.charge_object(&pod) {
-            Err(reason) if !is_admitted => shares::placeholder(pod, reason),
-            _ => pod,
+        let Err(reason) = self.kubelet.shares.charge_object(&pod) else { return pod };
+        if !is_admitted {
+            return shares::placeholder(pod, reason);
         }
+
+        if tracked.is_some_and(|earlier| shares::undo_growth(&mut pod, &earlier)) {
+            let message = format!("The node ignores an update of the pod, because {reason}");
+            self.kubelet.events.pod(&pod, None, EventType::Warning, "PodTooLarge", message);
+        }
+        pod
     }
 
     /// Releases the charges of a pod that has no worker to do so.

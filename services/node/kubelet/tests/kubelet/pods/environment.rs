@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use super::node::{TestNode, WAIT, container, idle};
+use super::node::{TestNode, WAIT, container, idle, path};
 
 pub async fn resolv_conf_follows_dns_policy(node: &TestNode) {
     let dns_config = json!({ "nameservers": ["192.0.2.53"], "searches": ["own.test"], "options": [{ "name": "ndots", "value": "2" }] });
@@ -71,6 +71,29 @@ pub async fn a_pod_with_too_many_containers_is_rejected(node: &TestNode) {
 
     node.begin_deletion("crowded", 30).await;
     node.wait_deleted("crowded").await;
+}
+
+pub async fn a_running_pod_cannot_outgrow_its_limit(node: &TestNode) {
+    let labels = json!({ "path": "labels", "fieldRef": { "fieldPath": "metadata.labels" } });
+    let volumes = json!([{ "name": "info", "downwardAPI": { "items": [labels] } }]);
+    let mounts = json!({ "volumeMounts": [{ "name": "info", "mountPath": "/info" }] });
+    node.run("grows", idle(mounts, json!({ "volumes": volumes }))).await;
+
+    let tolerations = vec![json!({ "operator": "Exists" }); 30_000];
+    let update =
+        json!({ "metadata": { "labels": { "size": "large" } }, "spec": { "tolerations": tolerations } });
+    node.api.patch(&path("grows"), &update).await.unwrap();
+    WAIT.assert("an Event names the update", async || {
+        node.api.has_event("ignores an update of the pod").await
+    })
+    .await;
+    assert_eq!(node.exec("grows", "cat /info/labels").await, "");
+
+    node.api.patch(&path("grows"), &json!({ "spec": { "tolerations": [] } })).await.unwrap();
+    WAIT.assert("the label arrives", async || node.exec("grows", "cat /info/labels").await.contains("large"))
+        .await;
+    node.begin_deletion("grows", 1).await;
+    node.wait_deleted("grows").await;
 }
 
 pub async fn environments_are_limited_for_the_namespace(node: &TestNode) {

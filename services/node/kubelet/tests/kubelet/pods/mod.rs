@@ -50,6 +50,7 @@ fn pod_specs_are_applied() {
             scenario!(scenarios, environment::container_over_memory_limit_is_reported_as_oom_killed(node))
                 .boxed_local(),
             scenario!(scenarios, environment::a_pod_with_too_many_containers_is_rejected(node)).boxed_local(),
+            scenario!(scenarios, environment::a_running_pod_cannot_outgrow_its_limit(node)).boxed_local(),
             scenario!(scenarios, images::image_can_be_mounted_as_volume(node)).boxed_local(),
         ])
         .await;
