@@ -331,9 +331,10 @@ mod tests {
             ports: impl IntoIterator<Item = u16> + Send,
         ) -> usize {
             let before = self.flows().len();
-            let send_from =
-                |port| UdpSocket::bind(("0.0.0.0", port)).unwrap().send_to(b"?", (server, 53)).unwrap();
-            client.enter(|| ports.into_iter().map(send_from).count());
+            let send_from = |port| {
+                UdpSocket::bind(("0.0.0.0", port)).unwrap().send_to(b"?", (server, 53)).unwrap();
+            };
+            client.enter(|| ports.into_iter().for_each(send_from));
             self.flows().len() - before
         }
     }
