@@ -6,7 +6,7 @@ use std::process::Command;
 
 use anyhow::{Result, ensure};
 
-use crate::command::{find_program, run};
+use crate::command::{find_program, output, run};
 use crate::tools;
 
 /// A file whose existence shows that a package is installed, and the name of the package.
@@ -125,6 +125,42 @@ pub fn install_for_vm() -> Result<()> {
         ("/usr/share/doc/busybox-static", "busybox-static"),
         ("/sbin/mkfs.ext4", "e2fsprogs"),
     ])
+}
+
+/// Replaces a QEMU that cannot emulate several CPUs reliably with the one from Debian 12's backports.
+///
+/// Before 8.1, a CPU can keep its translation of code that another one is patching, and the guest's kernel then hangs
+/// (QEMU's commit deba78709a). The machine's own sources of packages stay as they are.
+pub fn update_qemu(target: &Path) -> Result<()> {
+    let banner = output(Command::new("qemu-system-x86_64").arg("--version"))?;
+    let numbers = banner.split(|c: char| !c.is_ascii_digit()).filter_map(|number| number.parse::<u32>().ok());
+    if numbers.take(2).ge([8, 1]) {
+        return Ok(());
+    }
+
+    let is_bookworm =
+        std::fs::read_to_string("/etc/debian_version").is_ok_and(|text| text.starts_with("12."));
+    ensure!(
+        is_bookworm && is_root(),
+        "the VM test needs QEMU 8.1 or later; as root on Debian 12, xtask installs it"
+    );
+
+    let directory = target.join("tools/backports");
+    std::fs::create_dir_all(directory.join("lists/partial"))?;
+    let sources = ["bookworm", "bookworm-backports"]
+        .map(|suite| format!("deb http://deb.debian.org/debian {suite} main\n"));
+    std::fs::write(directory.join("debian.list"), sources.concat())?;
+
+    let apt = |args: &[&str]| {
+        run(Command::new("apt-get")
+            .args(["-q", "-o", "Dir::Etc::SourceList=/dev/null"])
+            .args(["-o", &format!("Dir::Etc::SourceParts={}", directory.display())])
+            .args(["-o", &format!("Dir::State::Lists={}/lists", directory.display())])
+            .args(args)
+            .env("DEBIAN_FRONTEND", "noninteractive"))
+    };
+    apt(&["update"])?;
+    apt(&["install", "--yes", "--no-install-recommends", "qemu-system-x86/bookworm-backports"])
 }
 
 pub fn install_for_image() -> Result<()> {

@@ -294,6 +294,7 @@ pub fn test_in_vm(package: Option<PathBuf>) -> Result<()> {
 
     nextest::install(&target)?;
     packages::install_for_vm()?;
+    packages::update_qemu(&target)?;
     kubectl::install(&target)?;
 
     let mut test = cargo();
