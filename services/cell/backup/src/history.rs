@@ -85,7 +85,7 @@ impl BackupService {
         // A replaced replica also fails its flushes, which says less.
         if ![Some(conflict), Some(HistoryConflict::Replaced)].contains(&self.conflict(id)) {
             self.history.lock().conflicts.insert(id, conflict);
-            tracing::error!(tenant = %id, ?conflict, "this replica does not have the cluster's latest history");
+            tracing::error!(cluster = %id, ?conflict, "this replica does not have the cluster's latest history");
         }
     }
 
@@ -214,7 +214,7 @@ impl BackupService {
                 ops.push(WriteOp::skip_to(unused.max(revision_of_time(self.clock.now()))));
             }
             self.write(group, ops).await?;
-            tracing::warn!(tenant = %id, backup_revision = last, "the operator has accepted the replicas' state");
+            tracing::warn!(cluster = %id, backup_revision = last, "the operator has accepted the replicas' state");
             Ok(())
         })
     }

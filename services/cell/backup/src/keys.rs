@@ -236,7 +236,7 @@ impl ManagerKeys {
             && self.load(id).is_none_or(|saved| saved.stale || saved.key != key)
             && let Err(error) = self.save(id, &key)
         {
-            tracing::warn!(tenant = %id, error = %base_error::chain(&error), "failed to save the backup key");
+            tracing::warn!(cluster = %id, error = %base_error::chain(&error), "failed to save the backup key");
         }
         Ok(key)
     }

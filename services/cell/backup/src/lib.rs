@@ -518,7 +518,7 @@ impl BackupService {
                 self.closed_behind.lock().remove(&hosted.id());
                 return destination;
             }
-            tracing::warn!(tenant = %hosted.id(), "failed to back up the latest changes before closing the cluster");
+            tracing::warn!(cluster = %hosted.id(), "failed to back up the latest changes before closing the cluster");
             let behind_since = hosted.backup().schedule.lock().behind_since.unwrap_or_else(Instant::now);
             self.closed_behind.lock().entry(hosted.id()).or_insert(behind_since);
             None
@@ -747,7 +747,7 @@ pub fn unfinished_restores(cell: &dyn CellReplicas) -> usize {
 
 async fn resume_restore(backups: Arc<BackupService>, hosted: Arc<dyn OpenCluster>) {
     if let Err(error) = restore::resume(&backups, &*hosted).await {
-        tracing::warn!(tenant = %hosted.id(), error = %base_error::chain(&error), "failed to finish restore; retrying");
+        tracing::warn!(cluster = %hosted.id(), error = %base_error::chain(&error), "failed to finish restore; retrying");
     }
 }
 
@@ -797,12 +797,12 @@ async fn flush_claimed(backups: Arc<BackupService>, hosted: Arc<dyn OpenCluster>
     let outcome = backups.flush(&*hosted).await;
     let mut schedule = hosted.backup().schedule.lock();
     match &outcome {
-        Ok(()) if schedule.failing => tracing::info!(tenant = %hosted.id(), "backup has caught up"),
+        Ok(()) if schedule.failing => tracing::info!(cluster = %hosted.id(), "backup has caught up"),
         Ok(()) | Err(RestoreError::Interrupted) => {}
         Err(_) if schedule.failing => hosted.backup().backlog.release(),
         Err(error) => {
             tracing::error!(
-                tenant = %hosted.id(),
+                cluster = %hosted.id(),
                 error = %base_error::chain(error),
                 "failed to back up cluster; retrying"
             );

@@ -61,7 +61,7 @@ pub(crate) async fn prune(backups: Arc<BackupService>, cell: Arc<dyn CellReplica
                         .and_modify(|due_ms| *due_ms = next_ms.unwrap_or(i64::MAX));
                 }
                 Err(error) => {
-                    tracing::warn!(tenant = %id, error = %base_error::chain(&error), "failed to prune backup");
+                    tracing::warn!(cluster = %id, error = %base_error::chain(&error), "failed to prune backup");
                     // The other backups would fail in the same way. The next round continues.
                     if matches!(error, RestoreError::Backup(store_backup::BackupError::Unreachable(_))) {
                         break;
@@ -123,7 +123,7 @@ pub(crate) async fn renew_outdated_backups(backups: Arc<BackupService>, cell: Ar
         let mut outdated = Vec::new();
         for (id, required) in clusters {
             if is_outdated(&backups, id, required).await && cell.is_hibernated(id) {
-                tracing::warn!(tenant = %id, "the backup is older than the hibernated cluster; waking the cluster");
+                tracing::warn!(cluster = %id, "the backup is older than the hibernated cluster; waking the cluster");
                 backups.closed_behind.lock().entry(id).or_insert_with(Instant::now);
                 outdated.push(id);
             }

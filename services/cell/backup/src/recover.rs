@@ -56,7 +56,7 @@ pub fn recovered_state(
         let now = backups.clock.now();
         let revision = first_revision(state.at.revision, now);
         tracing::warn!(
-            tenant = %id,
+            cluster = %id,
             backup_revision = state.at.revision.0,
             last_change = %Timestamp::from_millisecond(state.at.at_ms).unwrap_or_default(),
             "recovering the cluster from its backup"

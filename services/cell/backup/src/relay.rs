@@ -186,7 +186,7 @@ impl BackupObjects for BackupObjectService {
             return Ok(Response::new(with_outcome(outcome)));
         }
         // The bucket's message is not passed on, because it can quote the credentials.
-        tracing::warn!(tenant = %id, error = %base_error::chain(&error), "failed to relay a backup request");
+        tracing::warn!(cluster = %id, error = %base_error::chain(&error), "failed to relay a backup request");
         Err(Status::unavailable("the backup store is unreachable"))
     }
 }

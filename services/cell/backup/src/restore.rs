@@ -264,7 +264,7 @@ async fn execute(
         return Ok(job);
     }
     if let Some(job) = load_job(space, &PENDING).filter(|job| job.request == request) {
-        tracing::warn!(tenant = %id, revision = job.revision, "finishing an interrupted restore");
+        tracing::warn!(cluster = %id, revision = job.revision, "finishing an interrupted restore");
         return finish(backups, hosted, term, job).await;
     }
 
@@ -335,7 +335,7 @@ async fn finish_or_give_up(backups: &BackupService, hosted: &dyn OpenCluster) ->
     let term = confirm_leadership(hosted).await?;
     let Some(job) = load_job(space, &PENDING) else { return Ok(()) };
 
-    tracing::warn!(tenant = %hosted.id(), revision = job.revision, "finishing an interrupted restore");
+    tracing::warn!(cluster = %hosted.id(), revision = job.revision, "finishing an interrupted restore");
     let request = job.request.clone();
     failing_since.take_if(|(failed_request, _)| *failed_request != request);
     let outcome = finish(backups, hosted, term, job).await.map(drop);
@@ -347,7 +347,7 @@ async fn finish_or_give_up(backups: &BackupService, hosted: &dyn OpenCluster) ->
         let (_, since) = failing_since.get_or_insert((request, Instant::now()));
         if since.elapsed() >= GIVE_UP_AFTER {
             tracing::error!(
-                tenant = %hosted.id(),
+                cluster = %hosted.id(),
                 error = %base_error::chain(error),
                 "failed to finish restore; abandoning it with a partial state"
             );
@@ -496,7 +496,7 @@ async fn apply(
             Err(WriteError::Rejected(ApplyError::Conflict { .. })) if attempts < MAX_PLAN_ATTEMPTS => {}
             Err(error) => return Err(error.into()),
             Ok(()) => {
-                tracing::info!(tenant = %hosted.id(), ?job, "restored");
+                tracing::info!(cluster = %hosted.id(), ?job, "restored");
                 return Ok(job);
             }
         }

@@ -60,7 +60,7 @@ impl Autoscaler {
             let name = match control.add_machine(spec, &template.choice).await {
                 Ok(name) => name,
                 Err(reason) => {
-                    tracing::info!(tenant = %control.cluster(), reason, "failed to add a machine; will retry");
+                    tracing::info!(cluster = %control.cluster(), reason, "failed to add a machine; will retry");
                     return false;
                 }
             };
@@ -116,7 +116,7 @@ impl Autoscaler {
                 return false;
             }
             if let Err(reason) = control.scale_down(&entry.token).await {
-                tracing::info!(tenant = %control.cluster(), reason, "failed to remove a machine; will retry");
+                tracing::info!(cluster = %control.cluster(), reason, "failed to remove a machine; will retry");
                 return false;
             }
 
@@ -149,7 +149,7 @@ impl Autoscaler {
                 }
                 Ok(false) => is_complete = false,
                 Err(reason) => {
-                    tracing::info!(tenant = %control.cluster(), reason, "failed to give up a scale-down; will retry");
+                    tracing::info!(cluster = %control.cluster(), reason, "failed to give up a scale-down; will retry");
                     is_complete = false;
                 }
             }

@@ -309,7 +309,7 @@ impl Autoscaler {
         match &result {
             Ok(()) => self.stored_history = Some(self.history.clone()),
             Err(error) => tracing::info!(
-                tenant = %control.cluster(),
+                cluster = %control.cluster(),
                 error = %base_error::chain(error),
                 "failed to load or store the history of scale-ups; will retry"
             ),

@@ -113,7 +113,7 @@ pub(crate) async fn keep_if_failed(context: &CloudContext, entry: &LedgerEntry) 
     match result {
         Ok(log) => drop(kept.insert(pool, log)),
         Err(error) => {
-            tracing::info!(tenant = %context.cluster, error = %base_error::chain(&error), "failed to keep a boot log");
+            tracing::info!(cluster = %context.cluster, error = %base_error::chain(&error), "failed to keep a boot log");
         }
     }
 }

@@ -99,7 +99,7 @@ impl PoolControl {
 
             let log = |error: &Status| {
                 let tenant = self.0.cluster;
-                tracing::debug!(%tenant, error = %base_error::chain(error), "failed to list volumes; will retry");
+                tracing::debug!(cluster = %tenant, error = %base_error::chain(error), "failed to list volumes; will retry");
             };
             machines::local_volumes(&self.0).await.inspect_err(log).ok()
         })

@@ -152,7 +152,7 @@ fn report_unrecognized(context: &CloudContext, provider: &str, balancers: &[Clou
     for (kind, token, id) in resources {
         if context.state.lock().reported.insert(token) {
             tracing::warn!(
-                tenant = %context.cluster, provider, kind, id, %recovered_at,
+                cluster = %context.cluster, provider, kind, id, %recovered_at,
                 "found an unrecognized cloud resource after a recovery; delete it at the provider if it is unused"
             );
         }

@@ -576,7 +576,7 @@ async fn read_ledger(context: &CloudContext) {
             Err(error) => {
                 failures += 1;
                 tracing::debug!(
-                    tenant = %context.cluster,
+                    cluster = %context.cluster,
                     error = %base_error::chain(&error),
                     "failed to load the ledger; will retry"
                 );
@@ -785,7 +785,7 @@ impl CloudRunner {
         match outcome.failure {
             Some(reason) => {
                 let wait_ms = self.queue.retry(&key, now.1).as_millis() as u64;
-                tracing::info!(tenant = %self.shared.cluster, ?key, wait_ms, reason, "failed to reconcile cloud resources; will retry");
+                tracing::info!(cluster = %self.shared.cluster, ?key, wait_ms, reason, "failed to reconcile cloud resources; will retry");
             }
             None => {
                 // Make up for a poll that was ignored while this job was running.

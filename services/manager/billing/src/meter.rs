@@ -224,7 +224,7 @@ impl UsageMeter {
             let send = |(id, with_backup): (ClusterId, bool)| async move {
                 if let Err(error) = self.query(id, with_backup).await {
                     self.state.metering_failures.fetch_add(1, Ordering::Relaxed);
-                    tracing::info!(tenant = %id, reason = ?error, "failed to meter resources; will retry");
+                    tracing::info!(cluster = %id, reason = ?error, "failed to meter resources; will retry");
                 }
             };
             stream::iter(pending).for_each_concurrent(MAX_CONCURRENT_QUERIES, send).await;

@@ -456,7 +456,7 @@ async fn resolve_name_conflict(
     let renamed = if other_keeps_name { &*cluster } else { &other };
     let name = unique_name(renamed);
     tracing::warn!(
-        tenant = text(renamed, "id"),
+        cluster = text(renamed, "id"),
         name,
         "cluster was renamed because another one has its name"
     );

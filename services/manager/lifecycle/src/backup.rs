@@ -78,7 +78,7 @@ pub(crate) async fn destroy(state: &LifecycleState, row: &ClusterRow) -> Result<
         false => bucket.delete_backup(row.cluster.id, &row.shard).await,
     };
     deleted.map(|()| true).map_err(|error| {
-        tracing::warn!(tenant = %row.cluster.id, error = %base_error::chain(&error), "failed to delete the backup");
+        tracing::warn!(cluster = %row.cluster.id, error = %base_error::chain(&error), "failed to delete the backup");
         DriveError::Backup { message: "the backup store is unavailable".to_owned(), transient: true }
     })
 }
@@ -176,7 +176,7 @@ fn choose_stand_in<'a>(
         let Some(cell) = stand_in_cell(&cells, &shard, &cluster.cells) else { return Ok(None) };
         let expires_at = time::saturating_add(state.now(), STAND_IN_LIFETIME);
         state.db.put_backup_reader(cluster.id, cell.id, expires_at).await?;
-        tracing::info!(tenant = %cluster.id, cell = %cell.name, "a cell without a replica may read the backup");
+        tracing::info!(cluster = %cluster.id, cell = %cell.name, "a cell without a replica may read the backup");
         Ok(Some(cell.clone()))
     })
 }

@@ -121,7 +121,7 @@ pub(crate) async fn handle_refusal(
         Ok(())
     };
     if let Err(error) = outcome {
-        tracing::warn!(tenant = %id, error = %base_error::chain(&error), "failed to handle a refused assignment");
+        tracing::warn!(cluster = %id, error = %base_error::chain(&error), "failed to handle a refused assignment");
     }
 }
 
@@ -232,7 +232,7 @@ async fn adopt(
         state.db.adopt_from_cell(cell.id, &descriptor, &held.signature, is_first, state.now()).await?;
     if adoption == Adoption::Adopted {
         journal::set_noticed_restore(state);
-        tracing::warn!(tenant = held.cluster_id, cell = %cell.name, "adopted newer state of the cluster from its cell");
+        tracing::warn!(cluster = held.cluster_id, cell = %cell.name, "adopted newer state of the cluster from its cell");
         state.changes.notify();
     }
     Ok(Some(adoption))
@@ -372,7 +372,7 @@ pub fn reconcile<'a>(
         for id in &differences.unlisted {
             // If the restored rows have overtaken this replica, it has writes that the listed ones lack.
             tracing::warn!(
-                tenant = %id,
+                cluster = %id,
                 cell = %cell.name,
                 "the cell holds a replica that the cluster does not list; it may have newer data, and is kept until the \
                  cluster is purged"
@@ -466,7 +466,7 @@ async fn resend_assignments(state: &LifecycleState, lost: &[ClusterId]) {
         .for_each_concurrent(MAX_CONCURRENT_RESENDS, |id| async move {
             if let Err(error) = driver::drive(state, id).await {
                 tracing::warn!(
-                    tenant = %id,
+                    cluster = %id,
                     error = %base_error::chain(&error),
                     "failed to reconcile cluster; will retry"
                 );

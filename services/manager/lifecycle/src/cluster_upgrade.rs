@@ -191,7 +191,7 @@ pub(crate) async fn step(
     }
     // The agents also ask for the version by themselves, so this only makes them follow sooner.
     if let Err(error) = cell_calls::query(&state, cluster, &SetNodeVersion { version: change.to }).await {
-        tracing::warn!(tenant = %cluster.id, reason = error.response_parts().2.as_str(), "failed to set the version of the nodes");
+        tracing::warn!(cluster = %cluster.id, reason = error.response_parts().2.as_str(), "failed to set the version of the nodes");
     }
     Ok(OperationProgress::done(match run.operation.kind {
         OperationKind::ClusterRehearse => {

@@ -250,7 +250,7 @@ pub(crate) async fn run(state: Arc<LifecycleState>) {
 pub async fn purge_expired(state: &Arc<LifecycleState>) -> Result<(), DbError> {
     let purge = |id: ClusterId| async move {
         if let Err(error) = purge_if_expired(state, id).await {
-            tracing::warn!(tenant = %id, error = %base_error::chain(&error), "failed to purge cluster; will retry");
+            tracing::warn!(cluster = %id, error = %base_error::chain(&error), "failed to purge cluster; will retry");
         }
     };
     let expired = state.db.expired_clusters(state.now()).await?;
@@ -268,7 +268,7 @@ async fn purge_if_expired(state: &Arc<LifecycleState>, id: ClusterId) -> Result<
         return Ok(());
     }
     if start(state, &row, None).await?.is_some() {
-        tracing::info!(tenant = %id, "the retention period has ended; purging the cluster");
+        tracing::info!(cluster = %id, "the retention period has ended; purging the cluster");
     }
     Ok(())
 }

@@ -78,7 +78,7 @@ pub fn drive_soon(state: &Arc<LifecycleState>, id: ClusterId) -> tokio::task::Jo
     tokio::spawn(async move {
         if let Err(error) = drive(&state, id).await {
             tracing::warn!(
-                tenant = %id,
+                cluster = %id,
                 error = %base_error::chain(&error),
                 "failed to reconcile cluster; will retry"
             );

@@ -312,7 +312,7 @@ async fn run_worker(state: Arc<LifecycleState>, id: ClusterId) {
                 failures += 1;
                 if u32::is_power_of_two(failures) {
                     tracing::warn!(
-                        tenant = %id,
+                        cluster = %id,
                         failures,
                         error = %base_error::chain(&error),
                         "failed to reconcile cluster; will retry"

@@ -249,7 +249,7 @@ async fn store_reports(
             (Err(status), [cluster]) => {
                 tracing::warn!(
                     cell = %cell.name,
-                    tenant = %cluster,
+                    %cluster,
                     error = %base_error::chain(&status),
                     "failed to get report: response too large"
                 );

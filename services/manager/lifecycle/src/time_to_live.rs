@@ -41,8 +41,8 @@ pub async fn delete_expired(state: &Arc<LifecycleState>) -> Result<(), DbError> 
             continue;
         }
         match deletion::delete(state, id, DeletionRequest::Delete).await {
-            Ok(_) => tracing::info!(tenant = %id, "the time to live has ended; deleting the cluster"),
-            Err(reason) => tracing::warn!(tenant = %id, ?reason, "failed to delete cluster; will retry"),
+            Ok(_) => tracing::info!(cluster = %id, "the time to live has ended; deleting the cluster"),
+            Err(reason) => tracing::warn!(cluster = %id, ?reason, "failed to delete cluster; will retry"),
         }
     }
     Ok(())

@@ -95,7 +95,7 @@ impl BackupKeys for BackupKeyService {
             convert(&*wrapper, cluster, &request)
         });
         task.await.map_err(io::Error::other).flatten().map(Response::new).map_err(|error| {
-            tracing::warn!(tenant = %cluster, %cell, error = %base_error::chain(&error), "failed to convert a backup key");
+            tracing::warn!(%cluster, %cell, error = %base_error::chain(&error), "failed to convert a backup key");
             match error.kind() {
                 io::ErrorKind::PermissionDenied | io::ErrorKind::InvalidData => {
                     Status::data_loss("the key is wrapped by a key that this fleet does not have")

@@ -191,7 +191,7 @@ fn start_steps(
         let state = state.clone();
         let task = tasks.spawn(async move {
             if let Err(error) = advance(&state, id).await {
-                tracing::warn!(tenant = %id, error = %base_error::chain(&error), "failed to record the state of a move");
+                tracing::warn!(cluster = %id, error = %base_error::chain(&error), "failed to record the state of a move");
             }
         });
         entry.attempt = Some((task, now));
@@ -222,7 +222,7 @@ pub fn advance(state: &Arc<LifecycleState>, id: ClusterId) -> BoxFuture<'_, Resu
             && let Some(row) = state.db.cluster_row(id).await?
         {
             let organization = &row.cluster.organization;
-            tracing::warn!(tenant = %id, %organization, error = message, "failed to move a cluster to another shard");
+            tracing::warn!(cluster = %id, %organization, error = message, "failed to move a cluster to another shard");
         }
         Ok(())
     })
@@ -419,7 +419,7 @@ async fn hand_over(
 
     let Some(current) = at_same_step(state, row).await?.filter(has_same_cells) else { return Ok(()) };
     if state.db.switch_shard(&current).await? {
-        tracing::info!(tenant = %id, from = %row.shard, to = %target, "cluster has moved to another shard");
+        tracing::info!(cluster = %id, from = %row.shard, to = %target, "cluster has moved to another shard");
         journal::flush(state).await;
         // The work queue continues if this takes longer.
         let _ = tokio::time::timeout(ASSIGNMENT_WAIT, drive_soon(state, id)).await;

@@ -110,7 +110,7 @@ async fn verify_all(
         match verify_and_record(state, id, run_at).await {
             Ok(result) => report(result),
             Err(error) => {
-                tracing::warn!(tenant = %id, error = %base_error::chain(&error), "failed to record a backup verification");
+                tracing::warn!(cluster = %id, error = %base_error::chain(&error), "failed to record a backup verification");
             }
         }
     };
@@ -136,7 +136,7 @@ async fn verify_and_record(
             return Ok(None);
         }
         Err(error) => {
-            tracing::error!(tenant = %id, error = %base_error::chain(&error), "failed to verify backup");
+            tracing::error!(cluster = %id, error = %base_error::chain(&error), "failed to verify backup");
             let problem = base_error::chain(&error).to_string();
             state.db.record_verification(id, run_at, Some(&problem)).await?;
             Some(problem)

@@ -356,7 +356,7 @@ impl CheckpointStore {
         self.files.sync_directory()?;
         if let Err(error) = self.parts.retain(tenant, |number| manifest.parts.contains_key(number)) {
             tracing::warn!(
-                %tenant,
+                cluster = %tenant,
                 error = %base_error::chain(&error),
                 "failed to remove parts of an old checkpoint"
             );

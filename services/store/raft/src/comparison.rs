@@ -193,8 +193,8 @@ impl RaftMember {
             state.confirmed = found.clone();
             drop(state);
             match found {
-                Some(divergence) => tracing::error!(tenant = %self.tenant(), ?divergence, "{DIVERGED}"),
-                None => tracing::info!(tenant = %self.tenant(), "the responding replicas no longer differ"),
+                Some(divergence) => tracing::error!(cluster = %self.tenant(), ?divergence, "{DIVERGED}"),
+                None => tracing::info!(cluster = %self.tenant(), "the responding replicas no longer differ"),
             }
         }
     }
@@ -270,7 +270,7 @@ impl RaftMember {
             if self.replica.applied() != applied {
                 return Err("the replica has changed while it checked the snapshot".to_owned());
             }
-            tracing::error!(tenant = %self.tenant(), "the leader's snapshot has another history than this replica");
+            tracing::error!(cluster = %self.tenant(), "the leader's snapshot has another history than this replica");
             self.comparison.lock().refused_snapshot = refused;
             self.compare_soon();
         }

@@ -56,7 +56,7 @@ impl DataKeys {
         if stale && let Err(error) = self.write(tenant, &key) {
             // The disk may be full. The existing file is still readable, and the next open tries again.
             tracing::warn!(
-                %tenant,
+                cluster = %tenant,
                 error = %base_error::chain(&error),
                 "failed to rewrap a data key; it stays wrapped by an old key"
             );

@@ -57,7 +57,7 @@ impl RaftMember {
             return;
         }
 
-        tracing::debug!(%tenant, me = self.replica.id, rank, "starting an election");
+        tracing::debug!(cluster = %tenant, me = self.replica.id, rank, "starting an election");
         let voter_count = raft.metrics().borrow_watched().membership_config.voter_ids().count();
         self.failure_detector.refused_pre_votes.send_replace(0);
         let mut refusals = self.failure_detector.refused_pre_votes.subscribe();

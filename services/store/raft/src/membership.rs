@@ -106,7 +106,7 @@ impl MembershipRegistry {
 
     pub(crate) fn mark_removed(&self, tenant: ClusterId, replica: ReplicaId, reason: &str) {
         if self.removed.write().insert(tenant, (replica, reason.to_owned())).is_none() {
-            tracing::warn!(%tenant, replica, reason, "this replica is no longer a member of its group");
+            tracing::warn!(cluster = %tenant, replica, reason, "this replica is no longer a member of its group");
         }
     }
 

@@ -121,7 +121,7 @@ impl RaftMember {
         tokio::spawn(async move {
             if let Err(error) = member.repair_membership().await {
                 tracing::debug!(
-                    tenant = %member.tenant(),
+                    cluster = %member.tenant(),
                     error = %base_error::chain(&error),
                     "failed to repair the membership; retrying"
                 );

@@ -588,7 +588,7 @@ impl LocalReplica {
         read().or_else(|error| {
             self.save_as(CheckpointMode::Rewrite)?;
             tracing::warn!(
-                tenant = %self.tenant,
+                cluster = %self.tenant,
                 error = %base_error::chain(&error),
                 "failed to read the checkpoint; rewrote it from memory"
             );

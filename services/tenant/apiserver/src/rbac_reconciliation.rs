@@ -101,7 +101,7 @@ async fn reconcile_all(plane: &ControlPlane, api: &SharedApi) -> bool {
         if let Err(status) = reconcile_object(api, gvr, desired).await {
             let name = desired.name();
             tracing::warn!(
-                tenant = %plane.tenant(),
+                cluster = %plane.tenant(),
                 resource = %gvr,
                 name,
                 error = %base_error::chain(&status),

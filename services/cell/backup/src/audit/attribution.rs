@@ -81,7 +81,7 @@ impl BackupService {
         };
         let job = Job { cluster: id, kind: JobKind::AuditRead };
         self.run_job(&job, read).await.unwrap_or_else(|error| {
-            tracing::warn!(tenant = %id, error = %base_error::chain(&error), "failed to search the audit log");
+            tracing::warn!(cluster = %id, error = %base_error::chain(&error), "failed to search the audit log");
             Vec::new()
         })
     }

@@ -293,7 +293,7 @@ impl BackupService {
         Box::pin(async move {
             let Some(queue) = self.audit.queues.lock().remove(&id) else { return };
             if !matches!(timeout(FLUSH_TIMEOUT, self.flush_audit(id, &queue)).await, Ok(Ok(()))) {
-                tracing::info!(tenant = %id, "failed to store the last audit events of a removed replica");
+                tracing::info!(cluster = %id, "failed to store the last audit events of a removed replica");
             }
         })
     }
@@ -351,7 +351,7 @@ async fn flush_due(backups: Arc<BackupService>, id: ClusterId, queue: Arc<AuditQ
     // A conflict is normal until a new cluster has its first backup.
     let failure = outcome.err().filter(|error| !matches!(error, RestoreError::Backup(BackupError::Conflict)));
     if let Some(error) = failure.as_ref().filter(|_| !state.is_failing) {
-        tracing::warn!(tenant = %id, error = %base_error::chain(error), "failed to store audit events; retrying");
+        tracing::warn!(cluster = %id, error = %base_error::chain(error), "failed to store audit events; retrying");
     }
     (state.is_busy, state.is_failing) = (false, failure.is_some());
     if !state.lines.is_empty() || !state.flushing_dropped.is_empty() {

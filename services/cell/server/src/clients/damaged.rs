@@ -88,7 +88,7 @@ async fn load_from_stub(cell: &CellState, id: ClusterId) -> Option<DeferredAuthS
 
 async fn issue_from_backup(cell: &CellState, id: ClusterId) -> Option<DeferredAuthServer> {
     let pki = cell_backup::backed_up_keys(&cell.backups, id).await.inspect_err(|error| {
-        tracing::debug!(tenant = %id, error = %base_error::chain(error), "failed to read a damaged cluster's keys");
+        tracing::debug!(cluster = %id, error = %base_error::chain(error), "failed to read a damaged cluster's keys");
     });
     let pki = pki.ok()?;
 

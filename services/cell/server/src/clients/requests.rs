@@ -80,7 +80,7 @@ pub(crate) async fn tls_config_for_cluster(
     let (dns_names, ip_addresses) = hosted.serving_names();
     hosted.plane().set_serving_names(dns_names, ip_addresses);
     let tls = hosted.plane().tls_config().inspect_err(|error| {
-        tracing::error!(tenant = %id, error = %base_error::chain(error), "failed to renew the serving certificate");
+        tracing::error!(cluster = %id, error = %base_error::chain(error), "failed to renew the serving certificate");
     });
     Some((tls.ok()?, hosted.frontend.clone()))
 }

@@ -160,7 +160,7 @@ impl HostedCluster {
         self.tunnels.close();
         self.backup.close(timeout).await;
         if !self.tasks.stop(timeout).await {
-            tracing::warn!(tenant = %self.id(), "failed to stop all tasks within {timeout:?}");
+            tracing::warn!(cluster = %self.id(), "failed to stop all tasks within {timeout:?}");
         }
     }
 

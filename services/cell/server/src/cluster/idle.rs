@@ -46,9 +46,9 @@ pub(crate) async fn run(
         let (heartbeats, due_ms) =
             wait_until_idle(hosted.group().space(), &pending_work, &clock, idle_threshold).await;
         controller_tasks.stop(STOP_TIMEOUT).await;
-        tracing::debug!(tenant = %hosted.id(), "cluster is idle");
+        tracing::debug!(cluster = %hosted.id(), "cluster is idle");
         let reason = stay_idle(&hosted, &clock, heartbeats, due_ms).await;
-        tracing::debug!(tenant = %hosted.id(), reason, "active");
+        tracing::debug!(cluster = %hosted.id(), reason, "active");
     }
 }
 

@@ -63,7 +63,7 @@ pub(crate) async fn run_leader_loops(
         if running.as_ref().map(|(term, ..)| *term) != term || has_new_settings || previous_keys != keys {
             if let Some((term, stop, loops)) = running.take() {
                 if leader_term != Some(term) {
-                    tracing::info!(tenant = %hosted.id(), term = term.0, "leadership lost");
+                    tracing::info!(cluster = %hosted.id(), term = term.0, "leadership lost");
                 }
                 stop.cancel();
                 loops.stop(Duration::from_secs(5)).await;
@@ -77,7 +77,7 @@ pub(crate) async fn run_leader_loops(
                 if *leadership.borrow() != leader_term || !hosted.backup.gate.is_open(hosted.group.space()) {
                     continue;
                 }
-                tracing::debug!(tenant = %hosted.id(), term = term.0, "became leader");
+                tracing::debug!(cluster = %hosted.id(), term = term.0, "became leader");
                 running = Some(start_loops(&hosted, &holder, &clock, term));
             }
         }
@@ -245,7 +245,7 @@ async fn restart_on_panic<F: Future<Output = ()>>(cluster: ClusterId, name: &str
         .await
         .is_err()
     {
-        tracing::error!(tenant = %cluster, name, "leader control loop panicked; restarting it");
+        tracing::error!(%cluster, name, "leader control loop panicked; restarting it");
         tokio::time::sleep(PANIC_RESTART_DELAY).await;
     }
 }

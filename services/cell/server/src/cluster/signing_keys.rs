@@ -47,7 +47,7 @@ pub(crate) fn reload(hosted: &HostedCluster, issuer_url: impl FnOnce(&ClusterPki
             .with_public_issuer(&issuer_path(hosted.id()), issuer_url(current).as_deref())
     });
     if let Err(error) = result {
-        tracing::error!(tenant = %hosted.id(), error = %base_error::chain(&error), "failed to load the cluster's keys");
+        tracing::error!(cluster = %hosted.id(), error = %base_error::chain(&error), "failed to load the cluster's keys");
     }
 }
 
@@ -108,7 +108,7 @@ pub(crate) async fn withdraw_retired_ca(hosted: Arc<HostedCluster>) {
         if status.is_not_found() {
             return;
         }
-        tracing::debug!(tenant = %hosted.id(), error = %base_error::chain(&status), "failed to withdraw the old CA");
+        tracing::debug!(cluster = %hosted.id(), error = %base_error::chain(&status), "failed to withdraw the old CA");
         tokio::time::sleep(RETRY_DELAY).await;
     }
 }

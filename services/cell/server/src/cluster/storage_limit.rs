@@ -32,7 +32,7 @@ pub(crate) fn own_quota_op(space: &KeySpace, own_bytes: u64, max_bytes: u64) -> 
 /// Lowers the storage quota to the plan's limit, or raises it again. The leader runs this when its loops start.
 pub(crate) async fn apply_storage_limit(hosted: Arc<HostedCluster>, clock: SharedClock, term: Term) {
     while let Err(error) = write_storage_limit(&hosted, &clock, term).await {
-        tracing::info!(tenant = %hosted.id(), error = %base_error::chain(&error), "failed to set the storage quota; will retry");
+        tracing::info!(cluster = %hosted.id(), error = %base_error::chain(&error), "failed to set the storage quota; will retry");
         tokio::time::sleep(RETRY_DELAY).await;
     }
 }

@@ -80,7 +80,7 @@ pub(crate) async fn receive(
 
     // New requests are refused from here on.
     cell.faults.insert(FaultRecord::new(id, fault.cause(), &fault.activity, fault.unix_ms, fault.generation));
-    tracing::warn!(tenant = %id, cell = %from, "cluster caused a fault on another cell");
+    tracing::warn!(cluster = %id, cell = %from, "cluster caused a fault on another cell");
 
     let cell = cell.clone();
     // The sender exits without waiting long.

@@ -13,7 +13,7 @@ impl CellState {
         {
             record.fault.generation = assignment.generation;
             tracing::warn!(
-                tenant = %record.cluster,
+                cluster = %record.cluster,
                 cause = record.fault.cause().as_str_name(),
                 activity = record.fault.activity.as_str(),
                 "the previous process ended because of this cluster"

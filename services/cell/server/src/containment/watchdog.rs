@@ -95,7 +95,7 @@ fn watch(cell: &Arc<CellState>, runtime: &Handle, stall_timeout: Duration, stop:
                 warned_at.retain(|_, time| time.elapsed() < WARNING_INTERVAL);
                 warned_at.entry(work.cluster).or_insert_with(|| {
                     let activity = work.activity.as_deref();
-                    tracing::warn!(tenant = %work.cluster, activity, ?cpu_time, "a task of the cluster is using the CPU without yielding");
+                    tracing::warn!(cluster = %work.cluster, activity, ?cpu_time, "a task of the cluster is using the CPU without yielding");
                     Instant::now()
                 });
             }
@@ -138,7 +138,7 @@ fn exit_after_fault(
     let _announcer = std::thread::Builder::new().spawn(move || {
         let activity = work.activity.as_deref().unwrap_or_default();
         tracing::error!(
-            tenant = %cluster,
+            %cluster,
             cause = cause.as_str_name(),
             signal,
             activity,

@@ -35,7 +35,7 @@ impl CellState {
                     if !has_data {
                         let error = ReplicaError::NoData { store: shared.store.clone() };
                         tracing::error!(
-                            tenant = %id,
+                            cluster = %id,
                             error = %base_error::chain(&error),
                             "failed to open cluster"
                         );
@@ -46,7 +46,7 @@ impl CellState {
                     // A damaged cluster must not affect the others (`docs/architecture.md`).
                     if let Err(error) = shared.assign(assignment).await {
                         tracing::error!(
-                            tenant = %id,
+                            cluster = %id,
                             error = %base_error::chain(&error),
                             "failed to open cluster"
                         );

@@ -54,7 +54,7 @@ pub(crate) async fn run(cell: Arc<CellState>) {
             if divergence.verdict == DivergenceVerdict::Minority
                 && let Err(error) = replace(&cell, id).await
             {
-                tracing::error!(tenant = %id, error = %base_error::chain(&error), "failed to set the replica aside; will retry");
+                tracing::error!(cluster = %id, error = %base_error::chain(&error), "failed to set the replica aside; will retry");
                 delay = RETRY_DELAY;
             }
         }
@@ -73,7 +73,7 @@ async fn replace(cell: &CellState, id: ClusterId) -> io::Result<()> {
     let copy = cell.host.keep_copy(id, &directory).await.map_err(io::Error::other)?;
     let number = copy.file_name().unwrap_or_default().to_string_lossy().into_owned();
     cell.unreviewed_copies.lock().insert(id, number.clone());
-    tracing::error!(tenant = %id, directory = %copy.display(), "set the replica aside, because it differs from the majority");
+    tracing::error!(cluster = %id, directory = %copy.display(), "set the replica aside, because it differs from the majority");
     cell.host.exclude_replica(id, "the replica's state differs from that of the majority");
 
     let mut marker = tokio::fs::File::create(marker_path(cell, id)).await?;

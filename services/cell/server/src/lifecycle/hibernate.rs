@@ -193,7 +193,7 @@ async fn announce_wake_time(hosted: &HostedCluster, due_ms: i64, now_ms: i64) {
         .await
     {
         tracing::debug!(
-            tenant = %hosted.id(),
+            cluster = %hosted.id(),
             error = %base_error::chain(&error),
             "failed to announce hibernation; will retry"
         );
@@ -226,10 +226,10 @@ async fn close(shared: &CellState, hosted: &HostedCluster, stub: &[u8], due_ms: 
     };
 
     match shared.host.hibernate(id, &serde_json::to_vec(&summary).unwrap_or_default(), stub).await {
-        Ok(()) => tracing::debug!(tenant = %id, "hibernated"),
+        Ok(()) => tracing::debug!(cluster = %id, "hibernated"),
         Err(error) => {
             tracing::warn!(
-                tenant = %id,
+                cluster = %id,
                 error = %base_error::chain(&error),
                 "failed to write the hibernation stub; hibernated without it"
             );

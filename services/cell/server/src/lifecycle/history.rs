@@ -63,7 +63,7 @@ pub(crate) async fn check_before_serving(
         && let Err(error) = cell.backups.skip_used_revisions(group).await
     {
         // A cluster on a full disk must still serve deletions.
-        tracing::warn!(tenant = %id, error = %base_error::chain(&error), "failed to skip the revisions of earlier recoveries");
+        tracing::warn!(cluster = %id, error = %base_error::chain(&error), "failed to skip the revisions of earlier recoveries");
     }
     Ok(())
 }

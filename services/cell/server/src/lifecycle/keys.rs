@@ -50,7 +50,7 @@ async fn reopen(cell: &CellState, id: ClusterId) {
         return;
     };
     if cell.open(ClusterAssignment { may_create: false, ..assignment }).await.is_ok() {
-        tracing::info!(tenant = %id, "the cluster's key is available again");
+        tracing::info!(cluster = %id, "the cluster's key is available again");
     }
 }
 

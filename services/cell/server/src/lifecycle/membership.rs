@@ -101,7 +101,7 @@ async fn join(
         match cell.host.join_as_learner(assignment.cluster, &peers).await {
             Ok(group) if is_new => return Ok(group),
             Ok(group) => {
-                tracing::warn!(tenant = %assignment.cluster, error = %base_error::chain(&damage), "rebuilding the replica from its peers");
+                tracing::warn!(cluster = %assignment.cluster, error = %base_error::chain(&damage), "rebuilding the replica from its peers");
                 return Ok(group);
             }
             Err(_) if is_new && Instant::now() < deadline => tokio::time::sleep(JOIN_RETRY_INTERVAL).await,
@@ -178,7 +178,7 @@ async fn generate_pki(share: &TenantShare, algorithm: TokenAlgorithm) -> Result<
 async fn found_group(cell: &CellState, id: ClusterId, cells: &[CellId]) -> Result<RaftGroup, ReplicaError> {
     let state = cell_backup::recovered_state(&cell.backups, id, ledger::recovery_time_key()).await;
     let state = state.map_err(|error| {
-        tracing::error!(tenant = %id, error = %base_error::chain(&error), "failed to read the backup for a recovery");
+        tracing::error!(cluster = %id, error = %base_error::chain(&error), "failed to read the backup for a recovery");
         ReplicaError::Recovery { reason: error.to_string(), transient: error.is_transient() }
     })?;
 

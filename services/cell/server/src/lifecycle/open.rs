@@ -60,7 +60,7 @@ impl CellState {
         self.apply_access(&hosted);
         // After a failed wake, only the stub is left.
         if previous.hibernated().is_some() || self.host.stub_summary(id).is_some() {
-            tracing::debug!(tenant = %id, "woken");
+            tracing::debug!(cluster = %id, "woken");
             drop(self.host.remove_stub(id));
         }
         Ok(hosted)

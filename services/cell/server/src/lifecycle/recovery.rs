@@ -92,12 +92,12 @@ impl CellState {
         let status = Status::unavailable("the cluster is being recovered from this replica");
         self.replicas.apply(id, ReplicaEvent::RepairNeeded(status));
         let epoch = self.host.force_new_group(id).await.map_err(|error| to_status(error.into()))?;
-        tracing::warn!(tenant = %id, epoch, revision = expected.revision, "forced a new group from this replica");
+        tracing::warn!(cluster = %id, epoch, revision = expected.revision, "forced a new group from this replica");
 
         // An earlier recovery from another survivor may have used the new revisions already.
         history::forget(self, id);
         if let Err(error) = self.open(assignment).await {
-            tracing::error!(tenant = %id, error = %base_error::chain(&error), "failed to open cluster; will retry");
+            tracing::error!(cluster = %id, error = %base_error::chain(&error), "failed to open cluster; will retry");
         }
         Ok(epoch)
     }
@@ -125,7 +125,7 @@ impl CellState {
 
         let directory = self.set_aside_directory(id);
         self.host.set_aside(id, &directory).await.map_err(|error| to_status(error.into()))?;
-        tracing::warn!(tenant = %id, directory = %directory.display(), "set the damaged replica aside");
+        tracing::warn!(cluster = %id, directory = %directory.display(), "set the damaged replica aside");
 
         history::forget(self, id);
 

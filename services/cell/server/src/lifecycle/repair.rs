@@ -48,7 +48,7 @@ async fn repair_one(cell: &CellState, id: ClusterId, round: u64) {
 
     let was_stopped = history::stopped_for(cell, id).is_some();
     if let Err(error) = history::enforce(cell, id).await {
-        tracing::warn!(tenant = %id, error = %base_error::chain(&error), "failed to record whether the replica is stopped");
+        tracing::warn!(cluster = %id, error = %base_error::chain(&error), "failed to record whether the replica is stopped");
     }
 
     if let Some(reason) = cell.host.removal_reason(id) {
@@ -74,6 +74,6 @@ async fn repair_one(cell: &CellState, id: ClusterId, round: u64) {
         _ => Ok(()),
     };
     if let Err(error) = outcome {
-        tracing::debug!(tenant = %id, error = %base_error::chain(&error), "failed to rebuild replica; will retry");
+        tracing::debug!(cluster = %id, error = %base_error::chain(&error), "failed to rebuild replica; will retry");
     }
 }

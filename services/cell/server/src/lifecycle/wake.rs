@@ -61,7 +61,7 @@ impl CellState {
         let _permit = self.wake_limits.queue.acquire().await;
         let opened = self.open(ClusterAssignment { may_create: false, ..assignment }).await;
         if let Err(error) = &opened {
-            tracing::error!(tenant = %id, error = %base_error::chain(error), "failed to wake cluster");
+            tracing::error!(cluster = %id, error = %base_error::chain(error), "failed to wake cluster");
             self.replicas.apply(id, ReplicaEvent::WakeFailed);
         }
         opened.map(Some)

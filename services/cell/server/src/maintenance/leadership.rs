@@ -103,10 +103,10 @@ async fn move_leadership(cell: Arc<CellState>, candidate: MoveCandidate) -> Opti
     if let Err(error) = outcome
         && hosted.group().leader_term().is_some()
     {
-        tracing::debug!(%tenant, %to, error = %base_error::chain(&error), "failed to move leadership");
+        tracing::debug!(cluster = %tenant, %to, error = %base_error::chain(&error), "failed to move leadership");
         return None;
     }
-    tracing::info!(%tenant, %to, "moved leadership to a cell with better links");
+    tracing::info!(cluster = %tenant, %to, "moved leadership to a cell with better links");
     cell.metrics.leadership_moves.fetch_add(1, Ordering::Relaxed);
     Some(tenant)
 }

@@ -32,7 +32,7 @@ pub(crate) async fn sweep_expired(shared: Arc<CellState>) {
         let sweep = |hosted: Arc<HostedCluster>| async move {
             if let Err(error) = hosted.group().delete_expired(now_ms).await {
                 tracing::debug!(
-                    tenant = %hosted.id(),
+                    cluster = %hosted.id(),
                     error = %base_error::chain(&error),
                     "failed to delete expired entries; will retry"
                 );

@@ -456,7 +456,7 @@ pub(crate) async fn run_within_limit<F: Future<Output = ()>>(
             delays.reset();
         }
         let delay = delays.next_delay();
-        tracing::warn!(tenant = %cluster.id, name, ?delay, "stopped a control loop: the cluster is over its memory limit");
+        tracing::warn!(cluster = %cluster.id, name, ?delay, "stopped a control loop: the cluster is over its memory limit");
         let message = format!(
             "Stopped the {name} for {} s, because the cluster exceeded its memory limit of {} MiB. Delete or shrink \
              objects, or ask the operator to raise the memory budget.",
@@ -483,6 +483,6 @@ async fn record_event(plane: &Arc<ControlPlane>, name: &str, message: &str) {
     let created =
         api.create(&Gvr::core("events"), Document::from_value(event).unwrap_or_default(), options).await;
     if let Err(error) = created {
-        tracing::debug!(tenant = %plane.tenant(), error = %base_error::chain(&error), "failed to write event");
+        tracing::debug!(cluster = %plane.tenant(), error = %base_error::chain(&error), "failed to write event");
     }
 }

@@ -82,7 +82,7 @@ async fn take_step(hosted: &HostedCluster, step: RotationStep, now: Timestamp) -
 
     // A follower may not have applied the write yet.
     hosted.group().read_index().await.map_err(|error| Status::unavailable(error.to_string()))?;
-    tracing::info!(tenant = %hosted.id(), ?key, ?phase, "key rotation advanced");
+    tracing::info!(cluster = %hosted.id(), ?key, ?phase, "key rotation advanced");
     Ok(())
 }
 

@@ -320,7 +320,7 @@ impl Cell for CellService {
         let rotate = async move {
             let _awake = hosted.keep_awake();
             host.rotate_key(hosted.id()).await?;
-            tracing::info!(tenant = %hosted.id(), "data key rotated");
+            tracing::info!(cluster = %hosted.id(), "data key rotated");
             Ok(RotateDataKeyResponse {})
         };
         run_to_completion(rotate).await.map(Response::new)

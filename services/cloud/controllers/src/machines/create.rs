@@ -131,7 +131,7 @@ pub(super) async fn create(context: &CloudContext, entry: &LedgerEntry) -> JobOu
 
     // If this fails, the token still expires within an hour.
     if let Err(reason) = context.join_tokens.revoke(name).await {
-        tracing::warn!(tenant = %context.cluster, machine = %name, reason, "failed to revoke a join token");
+        tracing::warn!(cluster = %context.cluster, machine = %name, reason, "failed to revoke a join token");
     }
     match context.discard(&entry.token).await {
         Ok(()) => JobOutcome::enqueue(WorkKey::Pools),

@@ -197,7 +197,7 @@ async fn execute(context: &CloudContext, action: PoolAction) -> Result<(), Strin
             };
 
             tracing::warn!(
-                tenant = %context.cluster, token = %client_token, kept = keep.is_some(),
+                cluster = %context.cluster, token = %client_token, kept = keep.is_some(),
                 "found a machine that is not in the ledger"
             );
             let entry = if keep.is_some() { entry } else { entry.as_deleting(context.now()) };

@@ -215,21 +215,21 @@ async fn delete_machine_node(context: &CloudContext, name: &str) -> Result<(), S
     // Otherwise a copy of the machine's key could register the Node again. `close` repeats this, and insists on it: in
     // a full store, the deletion must make room first.
     if let Err(error) = context.ledger.revoke_node(name).await {
-        tracing::info!(tenant = %context.cluster, node = name, error = %base_error::chain(&error), "failed to revoke a node");
+        tracing::info!(cluster = %context.cluster, node = name, error = %base_error::chain(&error), "failed to revoke a node");
     }
 
     let is_draining = context.state.lock().draining;
     if is_draining {
         let deletion = tokio::time::timeout(NODE_DELETION_TIMEOUT, delete_node(&context.api, name));
         if !matches!(deletion.await, Ok(Ok(()))) {
-            tracing::info!(tenant = %context.cluster, node = name, "failed to delete a Node; continuing without that");
+            tracing::info!(cluster = %context.cluster, node = name, "failed to delete a Node; continuing without that");
         }
         return Ok(());
     }
 
     if let Err(status) = drain::release_pods(&context.api, name, context.now()).await {
         tracing::info!(
-            tenant = %context.cluster, node = name, error = %base_error::chain(&status),
+            cluster = %context.cluster, node = name, error = %base_error::chain(&status),
             "failed to delete a node's pods; leaving them to the garbage collector"
         );
     }

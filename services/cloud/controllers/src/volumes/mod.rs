@@ -402,7 +402,7 @@ impl VolumeController {
             VolumeKey::Content(name) => self.sync_content(name).await,
         };
         if let Err(StorageError { message, .. }) = &result {
-            tracing::info!(tenant = %self.context.cluster, ?key, reason = %message, "failed to reconcile cloud volumes; will retry");
+            tracing::info!(cluster = %self.context.cluster, ?key, reason = %message, "failed to reconcile cloud volumes; will retry");
         }
         if matches!(result, Ok(JobProgress::Done)) {
             self.queue.forget(&key);

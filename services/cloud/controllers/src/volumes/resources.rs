@@ -199,7 +199,7 @@ impl VolumeController {
                 let entry = LedgerEntry { token, provider: provider.to_owned(), resource, phase, created_at };
                 self.context.put(entry).await?;
 
-                tracing::warn!(tenant = %self.context.cluster, provider, ?kind, id, "adopted a cloud resource after a recovery");
+                tracing::warn!(cluster = %self.context.cluster, provider, ?kind, id, "adopted a cloud resource after a recovery");
                 if kind == ResourceKind::Volume {
                     self.queue.add(super::VolumeKey::Volume(id));
                 }

@@ -129,7 +129,7 @@ pub(super) async fn release(
     ctx: ClusterContext,
 ) -> ApiResult<Json<Cluster>> {
     let cluster = isolation::release_cluster(&state, &ctx.cluster).await?;
-    tracing::info!(tenant = %cluster.id, by = ctx.caller.name(), "cluster was released from quarantine");
+    tracing::info!(cluster = %cluster.id, by = ctx.caller.name(), "cluster was released from quarantine");
     Ok(Json(observe::with_status(&state, cluster)))
 }
 
@@ -154,7 +154,7 @@ pub(super) async fn delete(
 ) -> ApiResult<(StatusCode, HeaderMap, Json<Operation>)> {
     let purge = query.map_err(|error| ApiError::Invalid(error.body_text()))?.purge.unwrap_or_default();
     let operation = deletion::delete(&state, ctx.cluster.id, deletion_request(&ctx, purge)?).await?;
-    tracing::info!(tenant = %ctx.cluster.id, by = ctx.caller.name(), purge, "deletion requested");
+    tracing::info!(cluster = %ctx.cluster.id, by = ctx.caller.name(), purge, "deletion requested");
     Ok(accepted(operation))
 }
 

@@ -88,7 +88,7 @@ pub(super) async fn recover(
     let cluster = ctx.clone().into_cluster(&state, cluster, ClusterNeed::Admin).await?.cluster;
     if cluster.retention.is_some() {
         deletion::recover(&state, &cluster, request.name).await?;
-        tracing::info!(tenant = %cluster.id, by = ctx.caller.name(), "cluster recovered");
+        tracing::info!(cluster = %cluster.id, by = ctx.caller.name(), "cluster recovered");
     } else if !new_id.is_retry {
         return Err(NOT_FOUND);
     }
@@ -108,7 +108,7 @@ pub(super) async fn purge(
 ) -> ApiResult<(StatusCode, HeaderMap, Json<Operation>)> {
     let id = find(&state, &ctx, &path.1).await?.cluster.id;
     let operation = deletion::delete(&state, id, DeletionRequest::PurgeDeleted).await?;
-    tracing::info!(tenant = %id, by = ctx.caller.name(), "purge of a deleted cluster requested");
+    tracing::info!(cluster = %id, by = ctx.caller.name(), "purge of a deleted cluster requested");
     Ok(super::clusters::accepted(operation))
 }
 

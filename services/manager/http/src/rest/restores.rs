@@ -87,7 +87,7 @@ async fn start(
     let id = OperationId::from_uuid(new_id.id);
     workflows::start(state, ctx.organization.id, &ctx.cluster, id, OperationKind::ClusterRestore, workflow)
         .await?;
-    tracing::info!(tenant = %ctx.cluster.id, by = ctx.caller.name(), ?workflow, "restore requested");
+    tracing::info!(cluster = %ctx.cluster.id, by = ctx.caller.name(), ?workflow, "restore requested");
     wait(state, ctx, id).await
 }
 

@@ -249,7 +249,7 @@ async fn load(state: &LifecycleState, table: &mut GrantTable, ids: Vec<ClusterId
             match to_hosted(row) {
                 Some(hosted) => drop(rows.insert(id, hosted)),
                 // The cluster gets no grant, because it must not fall back to the operator's account.
-                None => tracing::error!(tenant = %id, "failed to read the organization's cloud accounts"),
+                None => tracing::error!(cluster = %id, "failed to read the organization's cloud accounts"),
             }
         }
         changed.extend(batch.iter().filter_map(|id| table.set(*id, rows.remove(id))));

@@ -97,7 +97,7 @@ pub fn remove_stale(
         let remove = |replica: StaleReplica| async move {
             if let Err(error) = remove_stale_replica(state, cells, replica).await {
                 tracing::info!(
-                    tenant = %replica.cluster,
+                    cluster = %replica.cluster,
                     cell = %replica.cell,
                     error = %base_error::chain(&error),
                     "failed to delete stale replica; will retry"
@@ -239,7 +239,7 @@ pub fn record_recovery(
             }
 
             if state.db.record_recovery(&placement, cell, epoch, state.now()).await? {
-                tracing::warn!(tenant = %cluster, %cell, epoch, "cluster was recovered by force and continues from one replica");
+                tracing::warn!(%cluster, %cell, epoch, "cluster was recovered by force and continues from one replica");
                 routing::publish_one(state, cluster).await?;
                 state.replication.wake.notify_one();
                 return Ok(true);

@@ -53,7 +53,7 @@ pub(super) async fn run(state: &Arc<OperationsState>, cluster: ClusterId) {
         state.changes.notify();
         if let Err(error) = outcome {
             tracing::info!(
-                tenant = %cluster,
+                %cluster,
                 error = %base_error::chain(&error),
                 "failed to change replicas; will retry"
             );

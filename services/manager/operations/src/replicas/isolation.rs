@@ -258,7 +258,7 @@ async fn record_fault(
         new_operation(state, row.organization_id, OperationKind::ClusterQuarantine, &row.cluster);
     operation.operation.message = format!("the cluster is quarantined, because {}", quarantine.reason());
     if state.db.quarantine_cluster(&quarantine, fault.generation, &operation).await? {
-        tracing::warn!(tenant = %id, %cell, reason = quarantine.reason(), "cluster was quarantined");
+        tracing::warn!(cluster = %id, %cell, reason = quarantine.reason(), "cluster was quarantined");
         state.changes.notify();
     }
     Ok(())

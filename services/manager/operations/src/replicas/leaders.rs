@@ -102,7 +102,7 @@ async fn run_round(
         let Ok(mut leader) = membership_client(state, cells, from) else { return };
         let request = TransferLeadershipRequest { cluster_id: cluster.to_string(), cell_id: to.to_string() };
         if let Err(status) = leader.transfer_leadership(request).await {
-            tracing::debug!(tenant = %cluster, error = %base_error::chain(&status), "failed to transfer leadership");
+            tracing::debug!(%cluster, error = %base_error::chain(&status), "failed to transfer leadership");
         }
     };
     stream::iter(transfers).for_each_concurrent(CONCURRENCY, transfer).await;

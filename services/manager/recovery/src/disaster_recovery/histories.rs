@@ -92,7 +92,7 @@ async fn publish(state: &LifecycleState, cells: &[CellRow], replaced: StaleRepli
         match async { recovery_client(state, host)?.publish_replacement(request.clone()).await }.await {
             Ok(_) => return Some(replaced),
             Err(status) => {
-                tracing::debug!(tenant = %cluster, error = status.message(), "failed to publish a replacement notice; will retry")
+                tracing::debug!(%cluster, error = status.message(), "failed to publish a replacement notice; will retry")
             }
         }
     }

@@ -91,7 +91,7 @@ async fn reclaim_disk_space(
         last_attempts.insert(tenant, (current, Instant::now()));
         let Some(applied) = member.replica.applied() else { continue };
         if let Err(error) = member.trim_log(applied.index, mode, PURGE_TIMEOUT).await {
-            tracing::warn!(%tenant, error = %base_error::chain(&error), "failed to reclaim disk space");
+            tracing::warn!(cluster = %tenant, error = %base_error::chain(&error), "failed to reclaim disk space");
         }
     }
 }
@@ -111,10 +111,10 @@ fn log_quota_alarms(host: &RaftHost, alarmed: &mut HashSet<ClusterId>) {
         let space = member.space();
         if space.alarms() == QuotaAlarms::default() {
             if alarmed.remove(&tenant) {
-                tracing::info!(%tenant, "quota alarm cleared");
+                tracing::info!(cluster = %tenant, "quota alarm cleared");
             }
         } else if alarmed.insert(tenant) {
-            tracing::warn!(%tenant, usage = ?space.usage(), quota = ?space.quota(), "quota alarm raised");
+            tracing::warn!(cluster = %tenant, usage = ?space.usage(), quota = ?space.quota(), "quota alarm raised");
         }
     }
 }

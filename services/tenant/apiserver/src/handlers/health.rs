@@ -214,7 +214,7 @@ pub async fn handle(request: &ApiRequest, endpoint: &HealthEndpoint) -> Response
     }
 
     if let Some((name, reason)) = &first_failure {
-        tracing::info!(tenant = %request.plane.tenant, check = *name, reason = reason.as_str(), "health check failed");
+        tracing::info!(cluster = %request.plane.tenant, check = *name, reason = reason.as_str(), "health check failed");
     }
 
     let unknown: Vec<String> = excluded.iter().map(|excluded_name| format!("{excluded_name:?}")).collect();

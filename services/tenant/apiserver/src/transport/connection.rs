@@ -248,6 +248,6 @@ async fn serve_http<S, F>(
         .unwrap_or_else(|cause| Err(cause.into()));
     if let Err(cause) = result {
         // Clients drop connections all the time, so log at debug level only.
-        tracing::debug!(%tenant, error = %base_error::chain(&*cause), "connection ended");
+        tracing::debug!(cluster = %tenant, error = %base_error::chain(&*cause), "connection ended");
     }
 }
