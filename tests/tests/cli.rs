@@ -355,7 +355,7 @@ fn signing_in(fleet: &TestFleet) -> Result<()> {
     let stored = std::fs::read(ended.config().join("login.json"))?;
     ended.run("logout")?.ok()?;
     std::fs::write(ended.config().join("login.json"), stored)?;
-    ended.run("whoami")?.fails(4, "roadstead login")
+    ended.run("whoami")?.fails(4, &format!("`roadstead login https://{}` (request ID ", fleet.manager))
 }
 
 fn cluster_lifecycle(fleet: &TestFleet) -> Result<()> {

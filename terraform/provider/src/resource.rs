@@ -11,6 +11,7 @@ use async_trait::async_trait;
 use base_backoff::ExponentialBackoff;
 use base_ids::Slug;
 use client_rest::{ClientError, ManagerClient, UnconfirmedChanges};
+use fleet_model::ProblemType;
 use jiff::Timestamp;
 use serde::Serialize;
 use tokio_util::sync::CancellationToken;
@@ -314,33 +315,43 @@ pub fn no_organization() -> Diagnostic {
     .for_attribute("organization")
 }
 
-/// Builds a diagnostic with the failed action, the chain of causes and a remedy for the HTTP status.
+/// Builds a diagnostic with the failed action, the chain of causes and a remedy for the manager's `response`.
 fn request_diagnostic(
     action: &str,
     error: &(dyn std::error::Error + 'static),
-    status: Option<u16>,
+    response: Option<&ClientError>,
 ) -> Diagnostic {
     let reason = base_error::chain(error).to_string();
-    let hint = match status {
+    let hint = match response.and_then(ClientError::status) {
         Some(401) => {
             " The token is invalid or has expired. Set a valid token with `token_file` or ROADSTEAD_TOKEN_FILE."
         }
         Some(403) => " If the token lacks a role or an access entry, grant it, or use another token.",
         Some(404) => " It does not exist, or the token has no access to it. Check the names and the token.",
-        Some(409) => " Import the existing resource with `terraform import`, or choose another name.",
+        Some(409) => match response.and_then(ClientError::problem_type) {
+            Some(ProblemType::NameTaken) => {
+                " Import the existing resource with `terraform import`, or choose another name."
+            }
+            Some(ProblemType::DeletionProtected) => {
+                " Set `deletion_protection = false`, and apply that first."
+            }
+            _ => " Apply again when the conflict is resolved.",
+        },
         Some(429) => " Wait a moment and apply again.",
         Some(400 | 422) => " Correct the configuration.",
-        Some(_) => " See the manager's log for details, and apply again when the problem is resolved.",
+        Some(_) => " Apply again when the problem is resolved.",
         None => " Check that the manager is running and that `server` and `ca_cert_file` match it.",
     };
     let period = if reason.ends_with('.') { "" } else { "." };
-    Diagnostic::error(format!("Cannot {action}"), format!("{reason}{period}{hint}"))
+    let request_id = response.and_then(ClientError::request_id);
+    let request_id = request_id.map(|id| format!("\n\nRequest ID: {id}")).unwrap_or_default();
+    Diagnostic::error(format!("Cannot {action}"), format!("{reason}{period}{hint}{request_id}"))
 }
 
 /// Like [`request_diagnostic`], for a client error. The diagnostic points to the attribute that the manager
 /// reports.
 pub fn client_diagnostic(action: &str, error: &ClientError) -> Diagnostic {
-    let diagnostic = request_diagnostic(action, error, error.status());
+    let diagnostic = request_diagnostic(action, error, Some(error));
     match error.fields() {
         [field, ..] => match field.member() {
             Some(attribute) => diagnostic.for_attribute(attribute),
@@ -420,6 +431,19 @@ mod tests {
     use fleet_model::{FieldProblem, Problem};
 
     #[test]
+    fn a_conflict_gets_the_remedy_for_its_type_and_the_request_id() {
+        for (problem_type, expected) in [
+            (ProblemType::NameTaken, "terraform import"),
+            (ProblemType::DeletionProtected, "deletion_protection = false"),
+            (ProblemType::QuotaExceeded, "Apply again"),
+        ] {
+            let problem = Problem { request_id: Some("42".to_owned()), ..Problem::new(problem_type, "no") };
+            let detail = client_diagnostic("make it", &ClientError::Problem(problem)).detail;
+            assert!(detail.contains(expected) && detail.ends_with("Request ID: 42"), "{detail}");
+        }
+    }
+
+    #[test]
     fn diagnostic_points_to_the_rejected_attribute() {
         for (fields, expected) in [
             (&["/size"][..], Some("size")),
@@ -428,11 +452,8 @@ mod tests {
             (&[][..], None),
         ] {
             let problem = Problem {
-                kind: "about:blank".to_owned(),
-                title: "Invalid request".to_owned(),
-                status: 400,
-                detail: "no".to_owned(),
                 errors: fields.iter().map(|field| FieldProblem::new(*field, "no")).collect(),
+                ..Problem::new(ProblemType::InvalidRequest, "no")
             };
             let diagnostic = CreateError::Client(ClientError::Problem(problem)).to_diagnostic("make it");
             assert_eq!(diagnostic.attribute.as_deref(), expected, "{fields:?}");

@@ -7,8 +7,9 @@
 use std::process::ExitCode;
 
 use client_rest::ClientError;
+use fleet_model::ProblemType;
 
-use crate::output::{OutputError, print_stderr};
+use crate::output::{OutputError, print_stderr, sanitize};
 
 pub const FAILED: u8 = 1;
 pub const USAGE: u8 = 2;
@@ -45,11 +46,17 @@ pub enum CliError {
 pub fn report(outcome: anyhow::Result<()>, to_code: fn(&anyhow::Error) -> u8) -> ExitCode {
     let Err(error) = outcome else { return ExitCode::SUCCESS };
     if !is_broken_pipe(&error) {
-        // Print the whole error chain on one line.
-        let advice = advice(&error).map(|text| format!("; {text}")).unwrap_or_default();
-        print_stderr(&format!("roadstead: {error:#}{advice}"));
+        print_stderr(&describe(&error));
     }
     ExitCode::from(to_code(&error))
+}
+
+/// Returns the whole chain of `error` on one line, with advice and the ID of the failed request.
+fn describe(error: &anyhow::Error) -> String {
+    let advice = advice(error).map(|text| format!("; {text}")).unwrap_or_default();
+    let request_id = error.chain().find_map(|cause| cause.downcast_ref::<ClientError>()?.request_id());
+    let request_id = request_id.map(|id| format!(" (request ID {})", sanitize(id))).unwrap_or_default();
+    format!("roadstead: {error:#}{advice}{request_id}")
 }
 
 pub fn code(error: &anyhow::Error) -> u8 {
@@ -72,20 +79,27 @@ fn is_broken_pipe(error: &anyhow::Error) -> bool {
 }
 
 /// Returns a hint to append to errors for which the manager's message has none.
-fn advice(error: &anyhow::Error) -> Option<&'static str> {
+fn advice(error: &anyhow::Error) -> Option<String> {
     // An error with added context already includes its own hint.
     let error = error.chain().next()?.downcast_ref::<ClientError>()?;
-    if matches!(error, ClientError::Untrusted { ca: Some(ca), .. } if ca == crate::commands::STORED_SESSION) {
-        return Some("if the fleet CA was rotated, run `roadstead login URL --ca-file FILE` with the new CA");
-    }
-    if matches!(error, ClientError::StillRunning { .. }) {
-        return Some("it continues, and `roadstead operation list` shows it");
-    }
-    match error.status() {
-        Some(401) if crate::commands::accounts::needs_second_factor(error) => {
-            Some("pass it with --totp-code")
+    match error {
+        ClientError::Untrusted { server, ca: Some(ca), .. } if ca == crate::commands::STORED_SESSION => {
+            Some(format!(
+                "if the fleet CA was rotated, run `roadstead login {server} --ca-file FILE` with the new CA"
+            ))
         }
-        Some(401) => Some("the credentials are invalid or expired; sign in with `roadstead login URL`"),
+        ClientError::StillRunning { .. } => {
+            Some("it continues, and `roadstead operation list` shows it".to_owned())
+        }
+        _ if crate::commands::accounts::needs_second_factor(error) => {
+            Some("pass it with --totp-code".to_owned())
+        }
+        ClientError::Problem(problem)
+            if problem.status == 401 && !error.is(ProblemType::WrongCredentials) =>
+        {
+            let server = crate::commands::connected_server().unwrap_or("URL");
+            Some(format!("sign in with `roadstead login {server}`"))
+        }
         _ => None,
     }
 }
@@ -120,6 +134,14 @@ mod tests {
     use fleet_model::Problem;
 
     #[test]
+    fn an_error_ends_with_the_id_of_its_request() {
+        let problem =
+            Problem { request_id: Some("42".to_owned()), ..Problem::new(ProblemType::NameTaken, "no") };
+        let error = anyhow::Error::from(ClientError::Problem(problem)).context("failed to fork");
+        assert_eq!(describe(&error), "roadstead: failed to fork: Name taken: no (request ID 42)");
+    }
+
+    #[test]
     fn maps_errors_to_exit_codes() {
         for (status, expected) in [
             (400, USAGE),
@@ -132,13 +154,7 @@ mod tests {
             (503, UNAVAILABLE),
             (418, FAILED),
         ] {
-            let problem = Problem {
-                kind: "about:blank".to_owned(),
-                title: "x".to_owned(),
-                status,
-                detail: "y".to_owned(),
-                errors: Vec::new(),
-            };
+            let problem = Problem { status, ..Problem::default() };
             let error =
                 anyhow::Error::from(ClientError::Problem(problem)).context("while calling the manager");
             assert_eq!(code(&error), expected, "{status}");

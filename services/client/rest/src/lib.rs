@@ -35,7 +35,7 @@ use base_ids::{OperationId, Slug};
 use fleet_model::confirmation::UnconfirmedChange;
 use fleet_model::{
     ApiToken, CellInfo, CreateOrganization, CreateToken, CreatedToken, FieldProblem, Operation, Organization,
-    Page, Problem,
+    Page, Problem, ProblemType,
 };
 use futures::future::BoxFuture;
 use reqwest::{Method, StatusCode};
@@ -180,6 +180,24 @@ impl ClientError {
     pub fn status(&self) -> Option<u16> {
         match self {
             ClientError::Problem(problem) => Some(problem.status),
+            _ => None,
+        }
+    }
+    /// Returns the type of the manager's rejection, if this release knows it.
+    pub fn problem_type(&self) -> Option<ProblemType> {
+        match self {
+            ClientError::Problem(problem) => problem.problem_type(),
+            _ => None,
+        }
+    }
+    pub fn is(&self, problem_type: ProblemType) -> bool {
+        self.problem_type() == Some(problem_type)
+    }
+    /// Returns the ID of the request that the manager rejected. It is not part of the message, which stays the same
+    /// when a request fails again.
+    pub fn request_id(&self) -> Option<&str> {
+        match self {
+            ClientError::Problem(problem) => problem.request_id.as_deref(),
             _ => None,
         }
     }
@@ -494,10 +512,8 @@ impl ManagerClient {
                 {
                     if started.elapsed() > IN_PROGRESS_TIMEOUT {
                         let error = self.problem_error(response).await;
-                        // This title means that the cluster's state refuses the request, and no attempt is running.
-                        if key.is_none()
-                            || matches!(&error, ClientError::Problem(problem) if problem.title == "Not ready")
-                        {
+                        // This type means that the cluster's state refuses the request, and no attempt is running.
+                        if key.is_none() || error.is(ProblemType::NotReady) {
                             return Err(error);
                         }
                         return Err(ClientError::InProgress { server: self.server.clone() });
@@ -535,6 +551,8 @@ impl ManagerClient {
     }
 
     async fn problem_error(&self, response: reqwest::Response) -> ClientError {
+        let request_id = response.headers().get(fleet_model::REQUEST_ID_HEADER);
+        let request_id = request_id.and_then(|value| value.to_str().ok()).map(str::to_owned);
         match response.json::<ErrorBody>().await {
             Ok(ErrorBody::Problem(problem)) => ClientError::Problem(problem),
             Ok(ErrorBody::Status { code, reason, message }) => ClientError::Problem(Problem {
@@ -543,6 +561,7 @@ impl ManagerClient {
                 status: code,
                 detail: message.replace(char::is_control, "?"),
                 errors: Vec::new(),
+                request_id,
             }),
             Err(cause) => self.invalid_response(cause.into()),
         }

@@ -378,16 +378,7 @@ mod tests {
     impl UpgradeTarget for FakeFleet {
         async fn snapshot(&self) -> Result<UpgradeSnapshot, ClientError> {
             if self.failures.replace(self.failures.get().saturating_sub(1)) > 0 {
-                let kind = String::new();
-                let title = String::new();
-                let detail = String::new();
-                return Err(ClientError::Problem(Problem {
-                    kind,
-                    title,
-                    status: 503,
-                    detail,
-                    errors: Vec::new(),
-                }));
+                return Err(ClientError::Problem(Problem { status: 503, ..Problem::default() }));
             }
             let format = FleetFormat { format: 1, versions: vec![member("manager", "m").build] };
             Ok(UpgradeSnapshot { format, members: self.members.borrow().clone(), cells: Vec::new() })

@@ -1,6 +1,7 @@
 //! Turns failures into the reason and the message of a condition and an Event. Each message says what to do.
 
 use client_rest::ClientError;
+use fleet_model::ProblemType;
 
 /// The API server refuses an Event with a longer note.
 const MAX_MESSAGE_BYTES: usize = 1024;
@@ -49,6 +50,11 @@ impl Problem {
 impl From<ClientError> for Problem {
     fn from(error: ClientError) -> Problem {
         let cause = base_error::chain(&error).to_string();
+        // In a condition, the ID would change the status at every retry.
+        if let Some(request_id) = error.request_id() {
+            tracing::info!(request_id, error = cause, "the fleet refused a request");
+        }
+
         let (reason, advice) = match error.status() {
             Some(401) => (
                 Reason::Unauthorized,
@@ -58,7 +64,7 @@ impl From<ClientError> for Problem {
                 Reason::Forbidden,
                 "The API token lacks a permission. It needs the developer role, and admin access to the cluster",
             ),
-            Some(409 | 429) if cause.contains("exceeded quota") => (
+            _ if error.is(ProblemType::QuotaExceeded) || error.is(ProblemType::RateQuotaExceeded) => (
                 Reason::QuotaExceeded,
                 "The organization has reached a limit of its plan. Free resources, or ask for a larger plan",
             ),

@@ -121,7 +121,7 @@ impl FleetAccess {
         let created =
             self.client.with_idempotency_key(&key)?.create_cluster(&self.organization, request).await;
         created.map_err(|error| {
-            if error.status() != Some(409) || !error.to_string().contains("already has a cluster named") {
+            if !error.is(fleet_model::ProblemType::NameTaken) {
                 return error.into();
             }
             let message = format!(

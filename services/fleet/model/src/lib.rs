@@ -93,7 +93,7 @@ pub use pool::{
     CreateNodePool, MAX_POOL_SIZE, Machine, MachineRequestsQuery, MachineState, MachineType, NodePool,
     NodePoolCondition, NodePoolState, RemoveMachine, Taint, TaintEffect, UpdateNodePool, check_taints,
 };
-pub use problem::{FieldProblem, Problem, pointer_step};
+pub use problem::{FieldProblem, Problem, ProblemType, REQUEST_ID_HEADER, pointer_step};
 pub use query::ClusterQuery;
 pub use reference::{ClusterRef, NodePoolRef, looks_like_id};
 pub use settings::ControlPlaneSettings;

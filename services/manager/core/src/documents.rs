@@ -23,7 +23,7 @@ pub async fn list<T: Document>(
 /// Stores a new document and returns it. With `is_retry`, an existing one counts as the result of an earlier attempt.
 ///
 /// # Errors
-/// `Conflict` if the name is taken, or if the owner has too many.
+/// `NameTaken`, or `QuotaExceeded` if the owner has too many.
 pub async fn create<T: Document>(
     state: &CoreState,
     owner: DocumentOwner,
@@ -34,13 +34,15 @@ pub async fn create<T: Document>(
     let inserted = state.db.insert_document(owner, name, &value).await;
     match inserted {
         Ok(true) => Ok(value),
-        Ok(false) => Err(ApiError::Conflict(format!(
+        Ok(false) => Err(ApiError::quota_exceeded(format!(
             "the limit of {} is reached; delete an unused {} first",
             T::MAX_PER_OWNER,
             T::KIND
         ))),
         Err(DbError::Constraint) if is_retry => get(state, owner, name).await,
-        Err(DbError::Constraint) => Err(ApiError::Conflict(format!("the {} {name} already exists", T::KIND))),
+        Err(DbError::Constraint) => {
+            Err(ApiError::name_taken(format!("the {} {name} already exists", T::KIND)))
+        }
         Err(error) => Err(error.into()),
     }
 }

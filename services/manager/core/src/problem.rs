@@ -10,7 +10,7 @@ use std::time::Duration;
 use axum::Json;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use fleet_model::{FieldProblem, Problem};
+use fleet_model::{FieldProblem, Problem, ProblemType};
 use manager_db::DbError;
 
 /// A handler's error. Details for the operator are logged, and the caller receives a [`Problem`].
@@ -56,6 +56,8 @@ pub enum ApiError {
     UnsupportedMediaType,
     MethodNotAllowed,
     Conflict(String),
+    /// A refusal that clients tell from others of its status, such as a taken name.
+    Typed(ProblemType, String),
     /// The cluster is in a state that ends by itself, such as its creation. The caller should retry. A workflow's step
     /// must not return this, because it would fail the operation.
     NotReady(String),
@@ -72,6 +74,14 @@ impl ApiError {
     /// Builds the error for one invalid body field, identified by its JSON pointer.
     pub fn field(field: impl Into<String>, detail: impl Into<String>) -> ApiError {
         ApiError::Fields(vec![FieldProblem::new(field, detail)])
+    }
+
+    pub fn name_taken(detail: impl Into<String>) -> ApiError {
+        ApiError::Typed(ProblemType::NameTaken, detail.into())
+    }
+
+    pub fn quota_exceeded(detail: impl Into<String>) -> ApiError {
+        ApiError::Typed(ProblemType::QuotaExceeded, detail.into())
     }
 
     /// Prefixes the pointers of invalid fields with `pointer`, the location of the value that was checked.
@@ -136,7 +146,7 @@ impl From<FieldProblem> for ApiError {
 impl From<DbError> for ApiError {
     fn from(error: DbError) -> ApiError {
         match error {
-            DbError::QuotaExceeded(message) => ApiError::Conflict(message),
+            DbError::QuotaExceeded(message) => ApiError::quota_exceeded(message),
             DbError::LockOut(reason) => ApiError::Conflict(reason.to_owned()),
             DbError::Nul => ApiError::Invalid("a text value contains a NUL character".to_owned()),
             DbError::Busy(_) | DbError::Restoring | DbError::Unreachable { .. } => {
@@ -158,6 +168,10 @@ impl From<DbError> for ApiError {
     }
 }
 
+fn status_code(problem_type: ProblemType) -> StatusCode {
+    StatusCode::from_u16(problem_type.status()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR)
+}
+
 /// Joins `errors` into one line for `detail`.
 fn join_errors(errors: &[FieldProblem]) -> String {
     errors.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ")
@@ -166,101 +180,81 @@ fn join_errors(errors: &[FieldProblem]) -> String {
 impl ApiError {
     /// Returns the status, title and detail of the response. Logs internal errors.
     pub fn response_parts(&self) -> (StatusCode, &'static str, String) {
-        let fixed = |status, title, detail: &str| (status, title, detail.to_owned());
+        let (problem_type, detail) = self.classify();
+        (status_code(problem_type), problem_type.title(), detail)
+    }
+
+    /// Returns the type and detail of the response. Logs internal errors.
+    fn classify(&self) -> (ProblemType, String) {
+        let fixed = |problem_type, detail: &str| (problem_type, detail.to_owned());
         match self {
-            ApiError::Unauthorized => fixed(
-                StatusCode::UNAUTHORIZED,
-                "Not signed in",
-                "sign in, or send a valid API token: Authorization: Bearer rs_…",
-            ),
-            ApiError::SecondFactor(reason) => {
-                fixed(StatusCode::UNAUTHORIZED, "Second factor required", reason)
+            ApiError::Unauthorized => {
+                fixed(ProblemType::NotSignedIn, "the session or API token is missing, expired or revoked")
             }
-            ApiError::WrongPassword(reason) => fixed(StatusCode::UNAUTHORIZED, "Not signed in", reason),
+            ApiError::SecondFactor(reason) => fixed(ProblemType::SecondFactorRequired, reason),
+            ApiError::WrongPassword(reason) => fixed(ProblemType::WrongCredentials, reason),
             ApiError::RateLimited(_) => fixed(
-                StatusCode::TOO_MANY_REQUESTS,
-                "Too many requests",
+                ProblemType::RateLimited,
                 "too many requests; retry after the time given in Retry-After",
             ),
             ApiError::RateQuotaExceeded { name, limit, .. } => (
-                StatusCode::TOO_MANY_REQUESTS,
-                "Too many requests",
+                ProblemType::RateQuotaExceeded,
                 format!(
                     "exceeded quota for {name}: limit {limit}, used {limit}; retry after the time given in Retry-After"
                 ),
             ),
             ApiError::StillRunning => fixed(
-                StatusCode::CONFLICT,
-                "Still running",
+                ProblemType::RequestInProgress,
                 "an earlier request with this Idempotency-Key is still in progress",
             ),
-            ApiError::ConcurrentModification => {
-                fixed(StatusCode::CONFLICT, "Conflict", "the resource was modified concurrently; try again")
-            }
+            ApiError::ConcurrentModification => fixed(
+                ProblemType::ConcurrentModification,
+                "the resource was modified concurrently; try again",
+            ),
             ApiError::KeyReused => fixed(
-                StatusCode::UNPROCESSABLE_ENTITY,
-                "Idempotency key reused",
+                ProblemType::IdempotencyKeyReused,
                 "this Idempotency-Key was used for a different request",
             ),
-            ApiError::NotFound(kind) => {
-                (StatusCode::NOT_FOUND, "Not found", format!("there is no such {kind}"))
-            }
-            ApiError::Forbidden(reason) => fixed(StatusCode::FORBIDDEN, "Not allowed", reason),
+            ApiError::NotFound(kind) => (ProblemType::NotFound, format!("there is no such {kind}")),
+            ApiError::Forbidden(reason) => fixed(ProblemType::Forbidden, reason),
             ApiError::SourceNotAllowed(address) => (
-                StatusCode::FORBIDDEN,
-                "Not allowed",
+                ProblemType::SourceNotAllowed,
                 format!(
                     "your address {address} is not among the cluster's allowed_sources; an admin can change that \
                      setting from any address"
                 ),
             ),
-            ApiError::Invalid(reason) => fixed(StatusCode::BAD_REQUEST, "Invalid request", reason),
-            ApiError::Fields(errors) => (StatusCode::BAD_REQUEST, "Invalid request", join_errors(errors)),
-            ApiError::Unusable(errors) => {
-                (StatusCode::UNPROCESSABLE_ENTITY, "Unusable value", join_errors(errors))
+            ApiError::Invalid(reason) => fixed(ProblemType::InvalidRequest, reason),
+            ApiError::Fields(errors) => (ProblemType::InvalidRequest, join_errors(errors)),
+            ApiError::Unusable(errors) => (ProblemType::UnusableValue, join_errors(errors)),
+            ApiError::Contradiction { reason, .. } => fixed(ProblemType::UnusableValue, reason),
+            ApiError::TooLarge => {
+                fixed(ProblemType::RequestTooLarge, "the request body must not exceed 64 KiB")
             }
-            ApiError::Contradiction { reason, .. } => {
-                fixed(StatusCode::UNPROCESSABLE_ENTITY, "Unusable value", reason)
+            ApiError::BodyTimeout => {
+                fixed(ProblemType::RequestTimeout, "the request's body did not arrive in time")
             }
-            ApiError::TooLarge => fixed(
-                StatusCode::PAYLOAD_TOO_LARGE,
-                "Request too large",
-                "the request body must not exceed 64 KiB",
-            ),
-            ApiError::BodyTimeout => fixed(
-                StatusCode::REQUEST_TIMEOUT,
-                "Request timeout",
-                "the request's body did not arrive in time",
-            ),
-            ApiError::UnsupportedMediaType => fixed(
-                StatusCode::UNSUPPORTED_MEDIA_TYPE,
-                "Unsupported media type",
-                "send Content-Type: application/json",
-            ),
+            ApiError::UnsupportedMediaType => {
+                fixed(ProblemType::UnsupportedMediaType, "send Content-Type: application/json")
+            }
             ApiError::MethodNotAllowed => fixed(
-                StatusCode::METHOD_NOT_ALLOWED,
-                "Method not allowed",
+                ProblemType::MethodNotAllowed,
                 "this path does not support that method; see /openapi.json",
             ),
-            ApiError::PreconditionFailed(reason) => {
-                fixed(StatusCode::PRECONDITION_FAILED, "Precondition failed", reason)
-            }
-            ApiError::Conflict(reason) => fixed(StatusCode::CONFLICT, "Conflict", reason),
-            ApiError::NotReady(reason) => fixed(StatusCode::CONFLICT, "Not ready", reason),
-            ApiError::Unavailable(reason) => {
-                fixed(StatusCode::SERVICE_UNAVAILABLE, "Service unavailable", reason)
-            }
+            ApiError::PreconditionFailed(reason) => fixed(ProblemType::PreconditionFailed, reason),
+            ApiError::Conflict(reason) => fixed(ProblemType::Conflict, reason),
+            ApiError::Typed(problem_type, reason) => fixed(*problem_type, reason),
+            ApiError::NotReady(reason) => fixed(ProblemType::NotReady, reason),
+            ApiError::Unavailable(reason) => fixed(ProblemType::Unavailable, reason),
             ApiError::NoSpace => fixed(
-                StatusCode::INSUFFICIENT_STORAGE,
-                "No space left",
+                ProblemType::NoSpace,
                 "the disk of the manager's database is full; the operator must free up space",
             ),
             ApiError::Internal(error) => {
                 tracing::error!(error = %base_error::chain(&**error), "failed to handle request");
                 fixed(
-                    StatusCode::INTERNAL_SERVER_ERROR,
-                    "Internal error",
-                    "see the manager's log for details",
+                    ProblemType::Internal,
+                    "the request failed in the server; report its ID to the operator",
                 )
             }
         }
@@ -292,13 +286,15 @@ pub struct RefusalReason {
 
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
-        let (status, title, detail) = self.response_parts();
+        let (problem_type, detail) = self.classify();
+        let status = status_code(problem_type);
+        let title = problem_type.title();
         let reason = match &self {
             ApiError::WrongPassword(_)
             | ApiError::SecondFactor(_)
             | ApiError::Forbidden(_)
             | ApiError::NotFound(_) => RefusalReason { general: detail.clone(), specific: None },
-            ApiError::Conflict(text) => {
+            ApiError::Conflict(text) | ApiError::Typed(_, text) => {
                 RefusalReason { general: title.to_owned(), specific: Some(text.clone()) }
             }
             _ => RefusalReason { general: title.to_owned(), specific: None },
@@ -312,9 +308,10 @@ impl IntoResponse for ApiError {
             ApiError::Contradiction { field, reason } => vec![FieldProblem::new(field, reason)],
             _ => Vec::new(),
         };
-        let kind = "about:blank".to_owned();
-        let problem = Problem { kind, title: title.to_owned(), status: status.as_u16(), detail, errors };
-        let mut response = (status, Json(problem)).into_response();
+        let problem = Problem { errors, ..Problem::new(problem_type, detail) };
+        let mut response = (status, Json(&problem)).into_response();
+        // The outermost middleware adds the request's ID to it.
+        response.extensions_mut().insert(problem);
         response.extensions_mut().insert(reason);
         let headers = response.headers_mut();
         headers.insert(header::CONTENT_TYPE, header::HeaderValue::from_static("application/problem+json"));

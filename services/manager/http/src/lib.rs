@@ -10,6 +10,7 @@ mod kubeconfig_keys;
 pub mod limits;
 pub mod metrics;
 mod proxy;
+pub mod request_id;
 pub mod rest;
 pub mod unread_responses;
 

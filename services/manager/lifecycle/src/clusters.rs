@@ -308,5 +308,5 @@ pub fn admit_update<'a>(
 }
 
 fn name_in_use(organization: &Slug, name: &Slug) -> ApiError {
-    ApiError::Conflict(format!("organization {organization} already has a cluster named {name}"))
+    ApiError::name_taken(format!("organization {organization} already has a cluster named {name}"))
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use base_clock::Timestamp;
 use base_ids::{ClusterId, OrgId, Slug};
-use fleet_model::{Cluster, ClusterState, Operation, OperationKind, Retention};
+use fleet_model::{Cluster, ClusterState, Operation, OperationKind, ProblemType, Retention};
 use fleet_rpc::ReportRequest;
 use futures::future::BoxFuture;
 use futures::stream::{self, StreamExt};
@@ -60,7 +60,7 @@ enum DeletionAction {
     /// A purge is already running.
     Join,
     NotFound,
-    Refuse(&'static str),
+    Refuse(ProblemType, &'static str),
 }
 
 fn decide(cluster: &Cluster, request: DeletionRequest, retention: Duration) -> DeletionAction {
@@ -74,9 +74,10 @@ fn decide(cluster: &Cluster, request: DeletionRequest, retention: Duration) -> D
             DeletionAction::Purge
         }
         (_, DeletionRequest::CancelCreation) => {
-            DeletionAction::Refuse("the cluster has already been created")
+            DeletionAction::Refuse(ProblemType::Conflict, "the cluster has already been created")
         }
         _ if cluster.deletion_protection => DeletionAction::Refuse(
+            ProblemType::DeletionProtected,
             "the cluster has deletion protection; an admin of the organization must turn it off first",
         ),
         (ClusterState::Ready, DeletionRequest::Delete) if !retention.is_zero() => DeletionAction::Retain,
@@ -108,7 +109,9 @@ pub fn delete(
                     return state.db.running_deletion(id).await?.ok_or(ApiError::NotFound("cluster"));
                 }
                 DeletionAction::NotFound => return Err(ApiError::NotFound("cluster")),
-                DeletionAction::Refuse(reason) => return Err(ApiError::Conflict(reason.to_owned())),
+                DeletionAction::Refuse(problem_type, reason) => {
+                    return Err(ApiError::Typed(problem_type, reason.to_owned()));
+                }
             };
             if let Some(operation) = start(state, &row, retention).await? {
                 return Ok(operation);
@@ -133,7 +136,7 @@ pub fn preview(
         DeletionAction::Retain => Ok(Some(retention_from(deleted_at, period))),
         DeletionAction::Purge | DeletionAction::Join => Ok(None),
         DeletionAction::NotFound => Err(ApiError::NotFound("cluster")),
-        DeletionAction::Refuse(reason) => Err(ApiError::Conflict(reason.to_owned())),
+        DeletionAction::Refuse(problem_type, reason) => Err(ApiError::Typed(problem_type, reason.to_owned())),
     }
 }
 
@@ -205,7 +208,7 @@ pub fn recover<'a>(
                 ));
             }
             Err(DbError::Constraint) => {
-                return Err(ApiError::Conflict(format!(
+                return Err(ApiError::name_taken(format!(
                     "organization {} already has a cluster named {name}; recover this one under another name",
                     cluster.organization
                 )));
@@ -230,7 +233,7 @@ pub(crate) async fn check_deleted_cluster_limit(
     if state.db.deleted_cluster_count(organization).await? < MAX_DELETED_CLUSTERS {
         return Ok(());
     }
-    Err(ApiError::Conflict(format!(
+    Err(ApiError::quota_exceeded(format!(
         "the organization has reached the limit of {MAX_DELETED_CLUSTERS} deleted clusters; wait until their \
          retention period ends, or ask an admin to purge some"
     )))

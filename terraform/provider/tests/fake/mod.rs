@@ -282,7 +282,11 @@ impl ManagerState {
             ("GET", [_, _, "operations", operation]) => (StatusCode::OK, finished_operation(operation)),
             ("POST", [_, org, "clusters"]) => {
                 if self.clusters.iter().any(|item| item["name"] == request["name"]) {
-                    return problem(409, "a cluster of this name exists");
+                    let problem = fleet_model::Problem::new(
+                        fleet_model::ProblemType::NameTaken,
+                        "a cluster of this name exists",
+                    );
+                    return (StatusCode::CONFLICT, json!(problem));
                 }
 
                 let mut cluster = json!({

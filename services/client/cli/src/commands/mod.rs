@@ -147,7 +147,16 @@ fn needs_server() -> anyhow::Error {
 
 /// Creates a client that warns if this program is too old for the fleet.
 fn new_client(server: &str, ca_pem: &str, token: &str) -> Result<ManagerClient, client_rest::ClientError> {
+    CONNECTED_SERVER.get_or_init(|| server.to_owned());
     Ok(ManagerClient::new(server, ca_pem, token)?.with_version_observer(version::observe))
+}
+
+/// A process runs one command, and so calls one manager.
+static CONNECTED_SERVER: std::sync::OnceLock<String> = std::sync::OnceLock::new();
+
+/// Returns the URL of the manager that the command has called, for advice in an error message.
+pub(crate) fn connected_server() -> Option<&'static str> {
+    CONNECTED_SERVER.get().map(String::as_str)
 }
 
 /// Returns the user's home directory.

@@ -234,9 +234,9 @@ async fn update(
 pub(super) fn describe(org: &Slug, pool: &NodePool) -> String {
     let ready = counted(pool.ready, "Ready machine");
     let mut text = format!("Node pool {} has {ready}. Its size is {}.", pool.name, describe_size(pool));
-    let mut messages = pool.machines.iter().filter_map(|machine| machine.message.as_deref());
-    if let Some(notice) = messages.find_map(|message| message.strip_prefix("simulated: ")) {
-        text += &format!("\nIts machines are simulated: {}.", sanitize(notice));
+    // A provider may have a notice about a working machine, for example that it is simulated.
+    if let Some(notice) = pool.machines.iter().find_map(|machine| machine.message.as_deref()) {
+        text += &format!("\nA machine reports: {}.", sanitize(notice.trim_end_matches('.')));
     }
     if let Some(id) = pool.operation {
         text += &format!("\nIt is still changing. {}", wait::follow_hint(org, id));

@@ -179,13 +179,9 @@ mod tests {
         let request = async {
             match manager {
                 Manager::Issues(token) => Ok(issue(token)),
-                Manager::Responds(status) => Err(anyhow::Error::from(ClientError::Problem(Problem {
-                    kind: String::new(),
-                    title: String::new(),
-                    status,
-                    detail: String::new(),
-                    errors: Vec::new(),
-                }))),
+                Manager::Responds(status) => {
+                    Err(anyhow::Error::from(ClientError::Problem(Problem { status, ..Problem::default() })))
+                }
                 Manager::Hangs => {
                     tokio::time::sleep(Duration::from_secs(60)).await;
                     Ok(issue("late"))

@@ -50,7 +50,7 @@ pub(super) async fn create(
             None => entries.push(entry.clone()),
             Some(index) if new_id.is_retry && entries[index] == entry => {}
             Some(_) => {
-                return Err(ApiError::Conflict(format!("the access entry {} already exists", entry.name)));
+                return Err(ApiError::name_taken(format!("the access entry {} already exists", entry.name)));
             }
         }
         Ok(())

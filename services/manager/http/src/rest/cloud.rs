@@ -79,7 +79,7 @@ pub(super) async fn create_account(
     };
     let edit = |current: Option<CloudAccount>| match current {
         Some(existing) if !is_own_result(&existing) => {
-            Err(ApiError::Conflict(format!("the cloud account {} already exists", existing.name)))
+            Err(ApiError::name_taken(format!("the cloud account {} already exists", existing.name)))
         }
         _ => Ok(Some(account.clone())),
     };

@@ -1,7 +1,7 @@
 //! The REST API's listener and middleware.
 //!
-//! A request passes through `charge_response`, `observe`, `evict_unauthenticated`, `shares::start_job`,
-//! `refusals::record`, `buffer_body`, `access::authorize`, `confirmation::wait_for_replicas`, `audit::record`,
+//! A request passes through `charge_response`, `request_id::assign`, `observe`, `evict_unauthenticated`,
+//! `shares::start_job`, `refusals::record`, `buffer_body`, `access::authorize`, `confirmation::wait_for_replicas`, `audit::record`,
 //! `idempotency::once`, `access::admit_operator`, `conditional::check` and then its handler.
 //! Start reading at `routes`, the table of all routes and their required permissions. `extract` and
 //! `body` contain the extractors, and [`manager_core::problem`] the error responses.
@@ -312,7 +312,8 @@ pub fn router(state: ApiState) -> Router {
         .layer(middleware::from_fn_with_state(state.clone(), refusals::record))
         .layer(middleware::from_fn(shares::start_job))
         .layer(middleware::from_fn_with_state(state.clone(), evict_unauthenticated))
-        .layer(middleware::from_fn_with_state(state.clone(), observe))
+        .layer(middleware::from_fn_with_state(state.clone(), observe::observe))
+        .layer(middleware::from_fn(crate::request_id::assign))
         .layer(middleware::from_fn(charge_response))
         .layer(middleware::map_response(clients::add_version_headers))
         .layer(middleware::map_request(async |request: Request| {

@@ -304,12 +304,9 @@ fn unconfirmed_response() -> Response {
 fn as_problem(status: &str, response: &mut Response) {
     response.content.clear();
     let schema = RefOr::Ref(Ref::from_schema_name(Problem::name()));
-    let mut example = serde_json::json!({
-        "type": "about:blank",
-        "title": title(status),
-        "status": status.parse::<u16>().unwrap_or_default(),
-        "detail": response.description,
-    });
+    let problem_type = status.parse().ok().and_then(fleet_model::ProblemType::for_status);
+    let problem_type = problem_type.unwrap_or(fleet_model::ProblemType::Internal);
+    let mut example = serde_json::json!(Problem::new(problem_type, &response.description));
     if status == "400" {
         example["detail"] = "/name: this field is required".into();
         example["errors"] = serde_json::json!([{"field": "/name", "detail": "this field is required"}]);
@@ -321,24 +318,6 @@ fn as_problem(status: &str, response: &mut Response) {
         let header =
             HeaderBuilder::new().schema(seconds).description(Some("Seconds to wait before retrying")).build();
         response.headers.insert("Retry-After".to_owned(), header);
-    }
-}
-
-fn title(status: &str) -> &'static str {
-    match status {
-        "400" => "Invalid request",
-        "401" => "Not signed in",
-        "403" => "Not allowed",
-        "404" => "Not found",
-        "408" => "Request timeout",
-        "409" => "Conflict",
-        "412" => "Precondition failed",
-        "413" => "Request too large",
-        "415" => "Unsupported media type",
-        "422" => "Unusable value",
-        "429" => "Too many requests",
-        "503" => "Service unavailable",
-        _ => "Error",
     }
 }
 

@@ -85,7 +85,7 @@ pub(super) async fn create(
             conflict(format!("{} is already a member of {}", request.email, organization.name))
         }
         Ok(InviteOutcome::TooMany) => {
-            conflict(format!("an organization can have at most {MAX_MEMBERS} members"))
+            Err(ApiError::quota_exceeded(format!("an organization can have at most {MAX_MEMBERS} members")))
         }
         Ok(InviteOutcome::InviterRemoved) => Err(ApiError::NotFound("organization")),
         Err(DbError::Constraint) => Err(concurrent_modification()),

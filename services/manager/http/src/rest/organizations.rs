@@ -54,7 +54,7 @@ pub(super) async fn create(
             if let Some(already_created) = existing.filter(|existing| existing.id == organization.id) {
                 return Ok((StatusCode::CREATED, Json(already_created)));
             }
-            Err(ApiError::Conflict(format!("an organization named {} already exists", organization.name)))
+            Err(ApiError::name_taken(format!("an organization named {} already exists", organization.name)))
         }
         Err(error) => Err(error.into()),
     }

@@ -136,7 +136,7 @@ async fn insert(
     match state.db.insert_pool(ctx.cluster.id, &pool, &operation).await {
         Ok(PoolChange::Done) => Ok(Some(operation.operation.id)),
         Ok(PoolChange::TooMany) => {
-            Err(ApiError::Conflict(format!("a cluster can have at most {MAX_POOLS} node pools")))
+            Err(ApiError::quota_exceeded(format!("a cluster can have at most {MAX_POOLS} node pools")))
         }
         Ok(PoolChange::NoCluster | PoolChange::NoPool | PoolChange::Deleting(_) | PoolChange::Conflict) => {
             Err(being_deleted("cluster"))
@@ -371,5 +371,5 @@ pub(super) fn being_deleted(kind: &str) -> ApiError {
 }
 
 fn name_in_use(cluster: &Cluster, pool: &NodePool) -> ApiError {
-    ApiError::Conflict(format!("cluster {} already has a node pool named {}", cluster.name, pool.name))
+    ApiError::name_taken(format!("cluster {} already has a node pool named {}", cluster.name, pool.name))
 }

@@ -129,7 +129,7 @@ pub(super) async fn create_token(
     let organization = ctx.organization.id;
     if !new_id.is_retry && state.db.token_count(organization).await? >= MAX_TOKENS {
         let reason = format!("an organization can have at most {MAX_TOKENS} API tokens; delete unused ones");
-        return Err(ApiError::Conflict(reason));
+        return Err(ApiError::quota_exceeded(reason));
     }
     let id = new_id.id.simple().to_string();
     let max_expires_at = grant.as_ref().map(|grant| grant.expires_at);

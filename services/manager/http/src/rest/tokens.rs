@@ -124,7 +124,7 @@ pub(super) async fn create(
         && state.db.token_count(organization).await? >= MAX_TOKENS
     {
         let reason = format!("an organization can have at most {MAX_TOKENS} API tokens; delete unused ones");
-        return Err(ApiError::Conflict(reason));
+        return Err(ApiError::quota_exceeded(reason));
     }
 
     let scope = NewTokenScope {

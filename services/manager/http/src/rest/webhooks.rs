@@ -77,7 +77,7 @@ pub(super) async fn create(
     let stored = documents::create(&state, owner(&ctx), &name, desired, new_id.is_retry).await?;
     // A retry must not reveal the secret of a webhook that another request has created.
     if stored.id != id {
-        return Err(ApiError::Conflict(format!("the webhook {name} already exists")));
+        return Err(ApiError::name_taken(format!("the webhook {name} already exists")));
     }
     let secret = Some(stored.secret.decrypt(key, &context)?);
     Ok((StatusCode::CREATED, Json(Webhook { secret, ..stored.webhook })))

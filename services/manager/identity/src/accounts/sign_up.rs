@@ -58,7 +58,7 @@ pub fn confirm<'a>(
             })),
             Err(SignUpRefusal::Gone | SignUpRefusal::AccountChanged) => Err(no_such_link()),
             Err(SignUpRefusal::NameTaken) => Err(name_taken(&organization.name)),
-            Err(SignUpRefusal::MailboxLimit) => Err(ApiError::Conflict(format!(
+            Err(SignUpRefusal::MailboxLimit) => Err(ApiError::quota_exceeded(format!(
                 "exceeded quota for sign-ups per mailbox: limit {}; ask the operator for another organization",
                 rules.max_per_mailbox
             ))),
@@ -116,5 +116,5 @@ async fn notify(state: &CoreState, sign_up: PendingSignUp, subject: &str, text: 
 }
 
 fn name_taken(name: &Slug) -> ApiError {
-    ApiError::Conflict(format!("an organization named {name} already exists"))
+    ApiError::name_taken(format!("an organization named {name} already exists"))
 }

@@ -42,6 +42,7 @@ mod names;
 mod openapi;
 mod openapi_file;
 mod pool_config;
+mod problems;
 mod races;
 mod recovery;
 mod replication;

@@ -40,3 +40,9 @@ test.each([
   vi.unstubAllGlobals();
   expect(messages).toEqual(expected);
 });
+
+test("a problem keeps its type and the ID of its request", () => {
+  const error = describeError(409, JSON.stringify({ type: "tag:roadstead.dev,2027:name-taken", request_id: "42" }));
+  expect([error.type, error.requestId]).toEqual(["name-taken", "42"]);
+  expect(describeError(409, JSON.stringify({ type: "about:blank" })).type).toBeUndefined();
+});

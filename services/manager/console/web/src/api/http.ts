@@ -15,6 +15,11 @@ export type StatusCause = { reason?: string; field?: string; message?: string };
 
 /** An error response, or a failure without a response (`status` 0). */
 export class ApiError extends Error {
+  /** The last part of a problem's stable `type`, such as `name-taken`. Decide by this, and never by the message. */
+  type: string | undefined;
+  /** Identifies the request in the operator's logs and traces. */
+  requestId: string | undefined;
+
   constructor(
     readonly status: number,
     readonly title: string,
@@ -99,6 +104,8 @@ export async function failure(response: Response): Promise<ApiError> {
   return error;
 }
 
+const TYPE_PREFIX = "tag:roadstead.dev,2027:";
+
 /** Builds an error from a problem document (RFC 9457), a Kubernetes Status, or the status code alone. */
 export function describe(status: number, text: string, retryAfterSeconds?: number): ApiError {
   let body: Partial<Problem> & { message?: string; reason?: string; details?: { causes?: StatusCause[] } } = {};
@@ -110,7 +117,7 @@ export function describe(status: number, text: string, retryAfterSeconds?: numbe
   }
   const title = body.title ?? body.reason ?? titles[status] ?? `Error ${status}`;
   const detail = body.detail ?? body.message ?? advice[status] ?? "";
-  return new ApiError(
+  const error = new ApiError(
     status,
     title,
     detail,
@@ -118,6 +125,9 @@ export function describe(status: number, text: string, retryAfterSeconds?: numbe
     (body.errors ?? []).map(fieldProblem),
     body.details?.causes ?? [],
   );
+  if (String(body.type).startsWith(TYPE_PREFIX)) error.type = String(body.type).slice(TYPE_PREFIX.length);
+  error.requestId = body.request_id ?? undefined;
+  return error;
 }
 
 function fieldProblem({ field, detail }: { field: string; detail: string }): FieldProblem {

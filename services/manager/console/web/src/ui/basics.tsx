@@ -145,9 +145,10 @@ export function ProblemNote({ error, action }: { error: ApiError; action?: React
       <div>
         <strong>{error.title}</strong>
         {error.fields.length === 0 && error.detail && <p>{error.detail}</p>}
-        {error.fields.map(({ path, detail }) => (
-          <p key={path.join("/")}>{[path.join(" › ").replaceAll("_", " "), detail].filter(Boolean).join(": ")}</p>
+        {summarize(error.fields, labels).map((line) => (
+          <p key={line}>{line}</p>
         ))}
+        {error.requestId && <p className="request-id">Request ID: {error.requestId}</p>}
         {action}
       </div>
     </div>

@@ -289,7 +289,8 @@ export function showWarningToast(title: string, description: string): void {
 
 export function showErrorToast(thrown: unknown): void {
   const error = asApiError(thrown);
-  toasts.add({ title: error.title, description: error.detail, type: "bad", priority: "high", timeout: 10_000 });
+  const description = error.requestId ? `${error.detail} (request ID ${error.requestId})` : error.detail;
+  toasts.add({ title: error.title, description, type: "bad", priority: "high", timeout: 10_000 });
 }
 
 export function Toasts() {
