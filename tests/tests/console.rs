@@ -59,6 +59,27 @@ fn console_offers_only_what_a_user_may_do() -> Result<()> {
     run_on_demo("rights.mjs", true)
 }
 
+#[test]
+#[ignore = "needs Chromium; run `cargo xtask test --system`"]
+fn console_serves_a_support_desk() -> Result<()> {
+    run_on_demo("support.mjs", false)
+}
+
+#[test]
+#[ignore = "needs Chromium; run `cargo xtask test --system`"]
+fn console_has_the_operators_name_and_sign_in() -> Result<()> {
+    let scripts = scripts()?;
+    let extra_args = vec!["--egress-allow=127.0.0.1/32".to_owned()];
+    let fleet = TestFleet::start(FleetOptions { extra_args, ..FleetOptions::default() })?;
+    let issuer =
+        crate::sso::RealIssuer::start(&format!("https://{}/api/v1/sso/_fleet/callback", fleet.manager))?;
+    let settings = fleet.data().join("issuer.json");
+    std::fs::write(&settings, issuer.settings().to_string())?;
+    fleet.roadstead(&["fleet", "sso", "update", &format!("--settings-file={}", settings.display())])?;
+    fleet.roadstead(&["fleet", "branding", "update", "--set=status_url=https://status.example.com/"])?;
+    run_script(&scripts, "branding.mjs", &fleet, |_| ())
+}
+
 /// Adds a viewer, a billing member and the operator, and checks both widths in both themes.
 #[test]
 #[ignore = "slow; run `cargo xtask test --long`"]

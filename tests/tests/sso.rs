@@ -19,6 +19,43 @@ impl Drop for KillOnDrop {
     }
 }
 
+/// The process of `console/oidc-issuer.mjs`.
+pub struct RealIssuer {
+    url: String,
+    ca: Ca,
+    _process: KillOnDrop,
+    _output: BufReader<std::process::ChildStdout>,
+}
+
+impl RealIssuer {
+    pub fn start(redirect_uri: &str) -> Result<RealIssuer> {
+        let ca = Ca::generate("issuer")?;
+        let identity = ca.issue(&CertificateProfile {
+            common_name: "issuer".to_owned(),
+            ip_addresses: vec!["127.0.0.1".parse()?],
+            server: true,
+            lifetime: YEAR,
+            ..CertificateProfile::default()
+        })?;
+        let mut node = command_with_death_signal("node", Signal::SIGKILL);
+        node.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("console/oidc-issuer.mjs"))
+            .arg(redirect_uri)
+            .env("ISSUER_CERT", &identity.cert_pem)
+            .env("ISSUER_KEY", &identity.key_pem)
+            .stdout(Stdio::piped());
+        let mut process = KillOnDrop(spawn_child(node)?);
+        let mut output = BufReader::new(process.0.stdout.take().context("no output")?);
+        let url = next_url(&mut output).context("the issuer did not start; run `cargo xtask packages`")?;
+        Ok(RealIssuer { url, ca, _process: process, _output: output })
+    }
+
+    /// Returns the settings of an identity provider that uses this issuer.
+    pub fn settings(&self) -> serde_json::Value {
+        serde_json::json!({"issuer": self.url, "client_id": "roadstead", "secret": "a secret+with/symbols",
+            "ca_pem": self.ca.cert_pem()})
+    }
+}
+
 #[test]
 #[ignore = "needs an OpenID provider from npm; run `cargo xtask test --system`"]
 fn a_person_signs_in_at_a_real_issuer() -> Result<()> {
@@ -26,28 +63,11 @@ fn a_person_signs_in_at_a_real_issuer() -> Result<()> {
     let fleet = TestFleet::start(FleetOptions { demo: false, extra_args, ..FleetOptions::default() })?;
     let server = format!("https://{}", fleet.manager);
     let dir = tempfile::tempdir()?;
-    let ca = Ca::generate("issuer")?;
-    let identity = ca.issue(&CertificateProfile {
-        common_name: "issuer".to_owned(),
-        ip_addresses: vec!["127.0.0.1".parse()?],
-        server: true,
-        lifetime: YEAR,
-        ..CertificateProfile::default()
-    })?;
-    let mut node = command_with_death_signal("node", Signal::SIGKILL);
-    node.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("console/oidc-issuer.mjs"))
-        .arg(format!("{server}/api/v1/sso/acme/callback"))
-        .env("ISSUER_CERT", &identity.cert_pem)
-        .env("ISSUER_KEY", &identity.key_pem)
-        .stdout(Stdio::piped());
-    let mut issuer = KillOnDrop(spawn_child(node)?);
-    let mut issuer_output = BufReader::new(issuer.0.stdout.take().context("no output")?);
-    let issuer_url =
-        next_url(&mut issuer_output).context("the issuer did not start; run `cargo xtask packages`")?;
+    let issuer = RealIssuer::start(&format!("{server}/api/v1/sso/acme/callback"))?;
 
     let settings = dir.path().join("sso.json");
-    let provider = serde_json::json!({"issuer": issuer_url, "client_id": "roadstead", "secret": "a secret+with/symbols",
-        "ca_pem": ca.cert_pem(), "group_roles": {"shop": "developer"}});
+    let mut provider = issuer.settings();
+    provider["group_roles"] = serde_json::json!({"shop": "developer"});
     std::fs::write(&settings, provider.to_string())?;
     fleet.roadstead(&["fleet", "org", "create", "acme"])?;
     fleet.roadstead(&[
@@ -77,7 +97,7 @@ fn a_person_signs_in_at_a_real_issuer() -> Result<()> {
     command.stderr(Stdio::piped());
     let mut waiting = KillOnDrop(spawn_child(command)?);
     let mut messages = BufReader::new(waiting.0.stderr.take().context("no output")?);
-    let roots = format!("{}\n{}", std::fs::read_to_string(&fleet_ca)?, ca.cert_pem());
+    let roots = format!("{}\n{}", std::fs::read_to_string(&fleet_ca)?, issuer.ca.cert_pem());
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(browse(next_url(&mut messages)?, &roots))?;
     ensure!(waiting.0.wait()?.success(), "{}", std::io::read_to_string(messages)?);

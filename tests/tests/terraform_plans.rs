@@ -28,6 +28,7 @@ const NOT_APPLIED: &[&str] = &[
     "roadstead_agent_release",
     "roadstead_audit_sink",
     "roadstead_cloud_account",
+    "roadstead_fleet_identity_provider",
     "roadstead_identity_provider",
     "roadstead_node_binary",
     "roadstead_security_policy",

@@ -75,7 +75,8 @@ const SUBCATEGORIES: &[Subcategory] = &[
     Subcategory {
         audience: OPERATORS,
         subject: "the fleet",
-        resources: "addon_catalog_entry agent_release cell_state enrollment_token operator rebalancing safeguards",
+        resources: "addon_catalog_entry agent_release branding cell_state enrollment_token fleet_identity_provider \
+            operator rebalancing safeguards",
         data_sources: "addon_catalog_entries cell_stop_check cells cloud_orphans cluster_placement \
             enrollment_tokens fleet_audit_events fleet_ca fleet_format fleet_members fleet_status operators \
             recovery_status shards",

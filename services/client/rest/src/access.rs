@@ -80,6 +80,19 @@ impl ManagerClient {
         .await
     }
 
+    pub async fn branding(&self) -> Result<fleet_model::branding::Branding> {
+        self.get("/api/v1/fleet/branding").await
+    }
+    pub async fn update_branding(&self, patch: &Value) -> Result<fleet_model::branding::Branding> {
+        self.patch("/api/v1/fleet/branding", patch).await
+    }
+    pub async fn fleet_identity_provider(&self) -> Result<Value> {
+        self.get("/api/v1/fleet/identity-provider").await
+    }
+    pub async fn update_fleet_identity_provider(&self, patch: &Value) -> Result<Value> {
+        self.patch("/api/v1/fleet/identity-provider", patch).await
+    }
+
     pub async fn identity_provider(&self, org: &Slug) -> Result<Value> {
         self.get(&format!("/api/v1/organizations/{org}/identity-provider")).await
     }

@@ -20,6 +20,9 @@ pub struct SignUpPolicy {
     /// True if an operator must approve each new organization.
     #[serde(default)]
     pub requires_approval: bool,
+    /// True if people can sign in with the operator's own identity provider.
+    #[serde(default)]
+    pub single_sign_on: bool,
 }
 
 /// Request for a one-time link.
@@ -99,6 +102,9 @@ pub struct AccountSecurity {
     pub totp_enabled: bool,
     /// The number of unused recovery codes.
     pub recovery_codes_left: usize,
+    /// True if the account has no password, and signs in with the operator's identity provider.
+    #[serde(default)]
+    pub linked: bool,
 }
 
 /// Request to set up a second factor.

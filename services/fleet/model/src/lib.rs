@@ -19,6 +19,7 @@ pub mod authentication;
 pub mod backup;
 pub mod billing;
 pub mod boot_log;
+pub mod branding;
 pub mod clock;
 pub mod cloud;
 mod cluster;

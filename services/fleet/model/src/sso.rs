@@ -11,14 +11,18 @@ use serde::{Deserialize, Deserializer, Serialize};
 use utoipa::ToSchema;
 use utoipa::openapi::schema::{Object, ObjectBuilder, SchemaType, Type};
 
+use crate::accounts::StaffRole;
 use crate::{FieldProblem, Role, SecretString, pointer_step};
 
 /// The prefixes of principals. No email address contains a colon, so an issuer cannot assert the name of an account.
 pub const SSO_PREFIX: &str = "sso:";
 pub const SERVICE_ACCOUNT_PREFIX: &str = "service-account:";
 
+/// Takes the place of an organization's name in the paths of the fleet's own single sign-on. It is not a valid name.
+pub const FLEET_SIGN_IN: &str = "_fleet";
+
 /// The roles that exist within an organization.
-const ROLES: [&str; 4] = ["admin", "developer", "viewer", "billing"];
+const ROLES: [&str; 5] = ["admin", "developer", "viewer", "guest", "billing"];
 
 /// The issuer of each rule is contacted when the rule is saved.
 const MAX_TRUST_RULES: usize = 10;
@@ -113,6 +117,78 @@ impl IdentityProvider {
             && self.group_roles.iter().all(|(group, role)| {
                 before.group_roles.contains_key(group) || covers(Some(*role), before.default_role)
             })
+    }
+}
+
+/// The operator's own OpenID Connect issuer, which signs in customers and staff. It is off while `issuer` is null.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct FleetIdentityProvider {
+    /// The issuer's HTTPS URL, exactly as its discovery document gives it.
+    #[schema(min_length = 1, max_length = 1024)]
+    pub issuer: Option<String>,
+    /// The client's ID. Its redirect URI must be `https://MANAGER/api/v1/sso/_fleet/callback`.
+    #[schema(min_length = 1, max_length = 1024)]
+    pub client_id: Option<String>,
+    /// The client's secret, if it has one. It is never returned.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>, min_length = 1, max_length = 1024)]
+    pub secret: Option<SecretString>,
+    /// The CAs that the issuer's certificate must come from. The default is the public CAs.
+    #[schema(min_length = 1, max_length = 16384)]
+    pub ca_pem: Option<String>,
+    /// Separated by spaces. The default is `openid email profile groups`.
+    #[schema(min_length = 1, max_length = 1024)]
+    pub scopes: Option<String>,
+    /// The claim that lists a person's groups. The default is `groups`.
+    #[schema(min_length = 1, max_length = 1024)]
+    pub groups_claim: Option<String>,
+    /// The staff role of each group. A person who is in none of them is a customer.
+    #[serde(default)]
+    pub staff_groups: BTreeMap<String, StaffRole>,
+}
+
+impl FleetIdentityProvider {
+    /// Returns the settings that an organization's identity provider has too. They give no role.
+    pub fn client(&self) -> IdentityProvider {
+        IdentityProvider {
+            issuer: self.issuer.clone(),
+            client_id: self.client_id.clone(),
+            secret: self.secret.clone(),
+            ca_pem: self.ca_pem.clone(),
+            scopes: self.scopes.clone(),
+            groups_claim: self.groups_claim.clone(),
+            ..IdentityProvider::default()
+        }
+    }
+
+    /// Returns one problem per invalid field.
+    pub fn validate(&self) -> Vec<FieldProblem> {
+        let mut problems = self.client().validate();
+        if self.staff_groups.len() > MAX_MAP_ENTRIES {
+            problems.push(FieldProblem::new(
+                "/staff_groups",
+                format!("must have at most {MAX_MAP_ENTRIES} entries"),
+            ));
+        }
+        problems
+    }
+
+    /// Returns the highest role that one of `groups` has.
+    pub fn staff_role_for(&self, groups: &[&str]) -> Option<StaffRole> {
+        groups.iter().filter_map(|group| self.staff_groups.get(*group).copied()).max()
+    }
+
+    /// Returns true if the sessions that began under `before` stay valid.
+    pub fn keeps_sessions_of(&self, before: &FleetIdentityProvider) -> bool {
+        self.issuer == before.issuer && self.client_id == before.client_id
+    }
+
+    /// Returns true if everyone who has got a staff role under `before` would now get at least that role.
+    pub fn keeps_staff_of(&self, before: &FleetIdentityProvider) -> bool {
+        self.keeps_sessions_of(before)
+            && self.groups_claim == before.groups_claim
+            && before.staff_groups.iter().all(|(group, role)| self.staff_groups.get(group) >= Some(role))
     }
 }
 

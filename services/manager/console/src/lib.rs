@@ -33,9 +33,9 @@ struct EmbeddedFile {
 include!(concat!(env!("OUT_DIR"), "/files.rs"));
 
 /// Allows no inline code and no resources from other origins. DOM sinks that turn strings into script are
-/// disabled completely (Trusted Types without a policy).
+/// disabled completely (Trusted Types without a policy). The operator's logo is a `data:` URL.
 const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; \
-     img-src 'self'; font-src 'self'; connect-src 'self'; form-action 'none'; base-uri 'none'; \
+     img-src 'self' data:; font-src 'self'; connect-src 'self'; form-action 'none'; base-uri 'none'; \
      frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'";
 
 /// Headers added to every response. HSTS is omitted because on `localhost` it would force TLS for everything

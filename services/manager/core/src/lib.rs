@@ -6,6 +6,7 @@
 //! Not here: anything about one subject. See `manager-server` for the list of parts.
 
 pub mod authority;
+pub mod branding;
 pub mod changefeed;
 pub mod changes;
 pub mod clock;
@@ -36,6 +37,7 @@ use base_ids::Slug;
 use base_mtls::TlsIdentity;
 use base_net::tasks::TaskGroup;
 use base_opaque::{Opaque, deref_to_fields};
+use fleet_model::branding::Branding;
 use fleet_model::fleet::FleetSettings;
 use fleet_model::version::BuildVersion;
 use futures::future::BoxFuture;
@@ -104,9 +106,9 @@ impl CoreState {
                 time,
                 authority,
                 identity,
+                mail: mail::Mailer::new(&config, fleet_settings.branding.clone())?,
                 fleet_settings,
                 egress: egress::EgressClients::new(&config, &tasks)?,
-                mail: mail::Mailer::new(&config)?,
                 refusals: refusals::RefusalQueue::default(),
                 parties: parties::PartyCache::default(),
                 feed: changefeed::ChangeFeed::default(),
@@ -123,6 +125,11 @@ impl CoreState {
     /// Returns the fleet's settings from memory, so it also works while the database is down.
     pub fn settings(&self) -> Arc<FleetSettings> {
         self.fleet_settings.settings()
+    }
+
+    /// Returns the operator's name and links from memory.
+    pub fn branding(&self) -> Arc<Branding> {
+        self.fleet_settings.branding.read().clone()
     }
 
     /// Returns the current time truncated to milliseconds, the database's precision, so that an immediate

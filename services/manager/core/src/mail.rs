@@ -7,11 +7,12 @@
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
+use fleet_model::branding::Branding;
 use fleet_model::{EmailAddress, SecretString};
 use futures::future::BoxFuture;
 use lettre::address::Envelope;
@@ -19,7 +20,7 @@ use lettre::message::header::{ContentTransferEncoding, ContentType};
 use lettre::message::{Body, Mailbox};
 use lettre::{Address, AsyncSmtpTransport, AsyncTransport, Message, Tokio1Executor};
 use manager_shares::{Party, ShareLimiter};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 use uuid::Uuid;
 
 use crate::config::ManagerConfig;
@@ -58,7 +59,7 @@ enum MailTransport {
     Directory(PathBuf),
 }
 
-/// The text around a link. It must be ASCII, and must not contain free text from a tenant.
+/// The text around a link. It must not contain free text from a tenant.
 pub struct LinkMessage<'a> {
     pub subject: &'a str,
     /// The paragraph before the link.
@@ -74,6 +75,7 @@ pub struct Mailer {
     outbox: Option<(Mailbox, MailTransport)>,
     /// The start of every link. It never comes from a request, whose `Host` an attacker chooses.
     console_url: OnceLock<String>,
+    branding: Arc<RwLock<Arc<Branding>>>,
     connections: ShareLimiter,
     buckets: Mutex<HashMap<BucketKey, Duration>>,
     failures: AtomicU64,
@@ -81,11 +83,15 @@ pub struct Mailer {
 
 impl Mailer {
     /// Checks the configuration. It does not connect, so a manager starts while its mail server is down.
-    pub fn new(config: &ManagerConfig) -> Result<Mailer, ManagerError> {
+    pub(crate) fn new(
+        config: &ManagerConfig,
+        branding: Arc<RwLock<Arc<Branding>>>,
+    ) -> Result<Mailer, ManagerError> {
         let outbox = config.mail.as_ref().map(open_outbox).transpose();
         Ok(Mailer {
             outbox: outbox.map_err(|error| ManagerError::Mail(format!("{error:#}")))?,
             console_url: config.url.clone().map(OnceLock::from).unwrap_or_default(),
+            branding,
             connections: ShareLimiter::new(MAX_CONCURRENT_MESSAGES / 2).with_total(MAX_CONCURRENT_MESSAGES),
             buckets: Mutex::default(),
             failures: AtomicU64::new(0),
@@ -150,8 +156,8 @@ impl Mailer {
         })
     }
 
-    /// Sends `text`, which must be ASCII and must not contain free text from a tenant. Returns false if the fleet has
-    /// no mail.
+    /// Sends `text`, which must not contain free text from a tenant, above the operator's name and links. Returns false
+    /// if the fleet has no mail.
     ///
     /// # Errors
     /// `Unavailable` if the message was not accepted in time.
@@ -164,7 +170,8 @@ impl Mailer {
         Box::pin(async move {
             let Some((from, transport)) = &self.outbox else { return Ok(false) };
             self.attempt(async {
-                let message = compose(from, to, subject, text)?;
+                let branding = self.branding.read().clone();
+                let message = compose(from, to, subject, text, &branding)?;
                 match transport {
                     MailTransport::Smtp(smtp) => {
                         smtp.send(message).await.map(drop).map_err(anyhow::Error::from)
@@ -241,19 +248,33 @@ fn link_body(text: &LinkMessage<'_>, console_url: &str, code: &str) -> String {
     )
 }
 
-fn compose(from: &Mailbox, to: &EmailAddress, subject: &str, body: &str) -> Result<Message> {
+fn compose(
+    from: &Mailbox,
+    to: &EmailAddress,
+    subject: &str,
+    text: &str,
+    branding: &Branding,
+) -> Result<Message> {
     // `EmailAddress` has checked the syntax. The library would also refuse long local parts.
     let (local_part, domain) = to.as_str().rsplit_once('@').unwrap_or_default();
     let recipient = Address::new_dangerous(local_part, domain);
-    // The library would choose quoted-printable, which breaks the link into several lines.
-    let body = Body::dangerous_pre_encoded(
-        body.replace('\n', "\r\n").into_bytes(),
-        ContentTransferEncoding::SevenBit,
-    );
+    let sender_name = from.name.clone().unwrap_or_else(|| branding.name.clone());
+
+    let links: String = branding.links().map(|(label, _, url)| format!("{label}: {url}\n")).collect();
+    let text = format!("{text}\n-- \n{}\n{links}", branding.name);
+    // The library would choose quoted-printable for ASCII too, which breaks the link into several lines.
+    let body = if text.is_ascii() {
+        Body::dangerous_pre_encoded(
+            text.replace('\n', "\r\n").into_bytes(),
+            ContentTransferEncoding::SevenBit,
+        )
+    } else {
+        Body::new(text)
+    };
 
     let message = Message::builder()
         .envelope(Envelope::new(Some(from.email.clone()), vec![recipient.clone()])?)
-        .from(from.clone())
+        .from(Mailbox::new(Some(sender_name), from.email.clone()))
         .to(Mailbox::new(None, recipient))
         .subject(subject)
         .message_id(Some(format!("<{}@{}>", Uuid::now_v7(), from.email.domain())))
@@ -278,6 +299,22 @@ fn store(directory: &Path, content: &[u8]) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_message_has_the_operators_name_and_links() {
+        let from: Mailbox = "mail@example.com".parse().unwrap();
+        let to: EmailAddress = "ann@example.com".parse().unwrap();
+        let format = |name: &str| {
+            let support_url = Some("mailto:help@example.com".to_owned());
+            let branding = Branding { name: name.to_owned(), support_url, ..Branding::default() };
+            String::from_utf8(compose(&from, &to, name, "Hello\n", &branding).unwrap().formatted()).unwrap()
+        };
+
+        let message = format("Acme");
+        assert!(message.contains("From: Acme <mail@example.com>\r\n"), "{message}");
+        assert!(message.ends_with("\r\n-- \r\nAcme\r\nSupport: mailto:help@example.com\r\n"), "{message}");
+        assert!(format("Nördlicht").is_ascii(), "not every mail server accepts 8 bits");
+    }
 
     #[test]
     fn a_password_never_travels_in_the_clear() {

@@ -7,6 +7,7 @@
 use std::sync::Arc;
 
 use base_ids::FleetMemberId;
+use fleet_model::branding::Branding;
 use fleet_model::fleet::{EnrolledProvider, FleetRole, FleetSecrets, FleetSettings};
 use fleet_model::shard::ShardName;
 use fleet_pki::FleetKey;
@@ -18,11 +19,13 @@ use parking_lot::RwLock;
 use crate::changefeed::{self, Topic};
 use crate::config::ManagerConfig;
 use crate::error::ManagerError;
-use crate::{CoreState, fleet_key, safeguards, secret};
+use crate::{CoreState, branding, fleet_key, safeguards, secret};
 
 /// The settings as this manager last read them.
 pub struct SettingsCache {
     current: RwLock<LoadedSettings>,
+    /// Members do not receive this. The mailer shares it.
+    pub(crate) branding: Arc<RwLock<Arc<Branding>>>,
     /// Held from reading the rows until publishing them, so that older rows never replace newer ones.
     reload_lock: tokio::sync::Mutex<()>,
 }
@@ -34,7 +37,11 @@ struct LoadedSettings {
 
 impl SettingsCache {
     pub async fn open(db: &ManagerDb, key: &FleetKey) -> Result<SettingsCache, DbError> {
-        Ok(SettingsCache { current: RwLock::new(read(db, key).await?), reload_lock: Default::default() })
+        Ok(SettingsCache {
+            current: RwLock::new(read(db, key).await?),
+            branding: Arc::new(RwLock::new(Arc::new(branding::read(db).await?))),
+            reload_lock: Default::default(),
+        })
     }
 
     pub fn settings(&self) -> Arc<FleetSettings> {
@@ -106,7 +113,11 @@ pub fn reload(state: &CoreState) -> BoxFuture<'_, Result<(), ManagerError>> {
         let loaded = read(&state.db, &state.config.fleet_key).await?;
         state.identity.set_removed_members(loaded.settings.removed_members.clone());
         *state.fleet_settings.current.write() = loaded;
-        state.authority.reload(&state.db, &state.config.fleet_key).await.and(followed)
+        state.authority.reload(&state.db, &state.config.fleet_key).await?;
+
+        let branding = branding::read(&state.db).await?;
+        *state.fleet_settings.branding.write() = Arc::new(branding);
+        followed
     })
 }
 

@@ -202,9 +202,26 @@ impl ManagerDb {
         self.all(select.bind(now)).await
     }
 
-    /// Uses up `link`, and makes `account` an operator. Returns false if the link is gone, or the account has changed.
-    pub async fn add_operator(&self, link: &EmailLink, account: &ProvenAccount) -> Result<bool, DbError> {
-        let mut tx = self.begin().await?;
+    pub async fn staff_role(&self, user: UserId) -> Result<Option<StaffRole>, DbError> {
+        Ok(self.one::<StaffRoleRow>(select_staff_role(user)).await?.and_then(|row| row.0))
+    }
+
+    /// Gives an account a staff role, or withdraws it. A change ends the account's sessions. Unless the new role is
+    /// `Operator`, it also ends all other credentials. Returns `LastAdmin` for the last operator with a password.
+    pub async fn set_staff_role(
+        &self,
+        user: UserId,
+        role: Option<StaffRole>,
+        now: Timestamp,
+    ) -> Result<MemberChangeOutcome, DbError> {
+        let mut tx = self.begin_staff_change().await?;
+        let outcome = change_staff_role(&mut tx, user, role, now).await?;
+        tx.commit().await.map(|()| outcome)
+    }
+
+    /// Uses up `link`, and gives `account` its role. Returns false if the link is gone, or the account has changed.
+    pub async fn add_staff(&self, link: &EmailLink, account: &ProvenAccount) -> Result<bool, DbError> {
+        let mut tx = self.begin_staff_change().await?;
         if !use_link(&mut tx, link).await? || !store_account(&mut tx, account, link.mailed).await? {
             return Ok(false);
         }
@@ -227,23 +244,51 @@ impl ManagerDb {
         let mut tx = self.begin().await?;
         // Two operators must not remove each other. An update of their rows would count as a change in the journal.
         super::journal::lock_state(&mut tx).await?;
-        let invitations = delete_links(&mut tx, email, LinkPurpose::Operator).await?;
-        let select = sql("SELECT id AS user_id, email, name AS user_name FROM users WHERE is_operator = 1");
-        let operators: Vec<User> = tx.all(select).await?;
-        let removed = operators.iter().find(|operator| operator.email == *email).map(|operator| operator.id);
-        match removed {
-            None if invitations == 0 => return Ok(MemberChangeOutcome::Missing),
-            None => {}
-            Some(_) if operators.len() == 1 => return Ok(MemberChangeOutcome::LastAdmin),
-            Some(user) => {
-                revoke_credentials(&mut tx, user, now).await?;
-                tx.run(sql("UPDATE users SET is_operator = 0 WHERE id = $1").bind(user)).await?;
-            }
-        }
-        tx.commit().await.map(|()| MemberChangeOutcome::Done)
+        Ok(tx)
     }
 }
 
+/// Does the work of [`ManagerDb::set_staff_role`]. It changes nothing unless it returns `Done`.
+async fn change_staff_role(
+    tx: &mut DbTransaction,
+    user: UserId,
+    role: Option<StaffRole>,
+    now: Timestamp,
+) -> Result<MemberChangeOutcome, DbError> {
+    let Some(StaffRoleRow(before)) = tx.one(select_staff_role(user)).await? else {
+        return Ok(MemberChangeOutcome::Missing);
+    };
+    if before == role {
+        return Ok(MemberChangeOutcome::Done);
+    }
+
+    // An operator with a password can sign in while the fleet's identity provider is down.
+    let select = sql("SELECT id FROM users WHERE is_operator = 1 AND password_hash NOT LIKE '!%'");
+    if matches!(tx.all::<IdRow<UserId>>(select).await?[..], [IdRow(last)] if last == user) {
+        return Ok(MemberChangeOutcome::LastAdmin);
+    }
+
+    // Staff do not act as members any more.
+    if before.is_none() {
+        for organization in lock_organizations_of(tx, user).await? {
+            keep_emergency_admin(tx, organization, user).await?;
+        }
+    }
+
+    let is_operator = role == Some(StaffRole::Operator);
+    if is_operator {
+        // The older sessions were started without this role.
+        tx.run(sql("DELETE FROM sessions WHERE user_id = $1").bind(user)).await?;
+    } else {
+        revoke_credentials(tx, user, now).await?;
+    }
+
+    let update = sql("UPDATE users SET is_operator = $2, is_support = $3 WHERE id = $1");
+    tx.run(update.bind(user).bind(is_operator).bind(role == Some(StaffRole::Support))).await?;
+    Ok(MemberChangeOutcome::Done)
+}
+
+/// The invitations to all staff roles count as one purpose, so that a new one replaces one to a higher role.
 async fn delete_links(
     tx: &mut DbTransaction,
     email: &EmailAddress,

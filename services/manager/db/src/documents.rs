@@ -6,6 +6,7 @@ use base_ids::{ClusterId, OrgId, UserId};
 use fleet_model::access::OperatorGrant;
 use fleet_model::addon::AddonCatalogEntry;
 use fleet_model::agent_release::AgentRelease;
+use fleet_model::branding::Branding;
 use fleet_model::key_rotation::PublishedKeys;
 use fleet_model::merge_patch;
 use fleet_model::safeguards::SafeguardSettings;
@@ -48,6 +49,11 @@ impl Document for PublishedKeys {
 
 impl Document for AgentRelease {
     const KIND: &'static str = "agent release";
+    const MAX_PER_OWNER: i64 = 1;
+}
+
+impl Document for Branding {
+    const KIND: &'static str = "branding";
     const MAX_PER_OWNER: i64 = 1;
 }
 

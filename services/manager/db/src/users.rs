@@ -4,8 +4,10 @@ use std::time::Duration;
 
 use base_clock::Timestamp;
 use base_ids::UserId;
+use fleet_model::accounts::StaffRole;
 use fleet_model::{EmailAddress, User};
 
+use super::accounts::staff_role_of_user;
 use super::{DbError, ManagerDb, from_row, sql};
 
 /// A user with the data needed for signing in.
@@ -19,7 +21,9 @@ pub struct UserRow {
 #[derive(Debug, Clone)]
 pub struct SessionRow {
     pub user: User,
-    pub operator: bool,
+    pub staff_role: Option<StaffRole>,
+    /// True if the account signs in with the operator's identity provider.
+    pub is_linked: bool,
     pub secret_hash: String,
     pub created_at: Timestamp,
     pub expires_at: Timestamp,
@@ -34,7 +38,8 @@ from_row!(UserRow { user as flatten, password_hash });
 
 from_row!(SessionRow {
     user as flatten,
-    operator: "is_operator",
+    staff_role,
+    is_linked,
     secret_hash,
     created_at: "created_ms",
     expires_at: "expires_ms",
@@ -145,9 +150,12 @@ impl ManagerDb {
 
     pub async fn session(&self, id: &str) -> Result<Option<SessionRow>, DbError> {
         self.one(
-            sql("SELECT s.secret_hash, s.created_ms, s.expires_ms, u.id AS user_id, u.email,
-                     u.name AS user_name, u.is_operator
-                 FROM sessions s JOIN users u ON u.id = s.user_id WHERE s.id = $1")
+            sql(concat!(
+                "SELECT CAST(CASE WHEN u.password_hash LIKE '!%' THEN 1 ELSE 0 END AS BIGINT) AS is_linked,
+                 s.secret_hash, s.created_ms, s.expires_ms, u.id AS user_id, u.email, u.name AS user_name, ",
+                staff_role_of_user!(),
+                " AS staff_role FROM sessions s JOIN users u ON u.id = s.user_id WHERE s.id = $1"
+            ))
             .bind(id),
         )
         .await

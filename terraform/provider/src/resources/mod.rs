@@ -11,6 +11,7 @@ mod addon;
 mod api_token;
 mod audit_sink;
 mod billing;
+mod branding;
 mod cloud;
 mod cluster;
 mod cluster_settings;
@@ -52,6 +53,8 @@ pub fn all() -> Vec<Box<dyn Resource>> {
         Box::new(sso::SERVICE_ACCOUNT),
         Box::new(service_account_token::ServiceAccountTokenResource),
         Box::new(sso::IDENTITY_PROVIDER),
+        Box::new(sso::FLEET_IDENTITY_PROVIDER),
+        Box::new(branding::RESOURCE),
         Box::new(sso::SECURITY_POLICY),
         Box::new(member::MemberResource),
         Box::new(operator::RESOURCE),

@@ -1,4 +1,5 @@
-//! `roadstead_identity_provider`, `roadstead_security_policy` and `roadstead_service_account`.
+//! `roadstead_identity_provider`, `roadstead_fleet_identity_provider`,
+//! `roadstead_security_policy` and `roadstead_service_account`.
 
 use super::checks;
 use super::rest::RestResource;
@@ -13,6 +14,18 @@ pub const IDENTITY_PROVIDER: RestResource = RestResource {
      from single sign-on. Import it as `ORGANIZATION`.",
     path: "/api/v1/organizations/{organization}/identity-provider",
     attributes: provider_attributes,
+};
+
+pub const FLEET_IDENTITY_PROVIDER: RestResource = RestResource {
+    type_name: "roadstead_fleet_identity_provider",
+    description: "The operator's own OpenID Connect issuer, which signs in customers and staff. The client's redirect \
+     URI is `https://MANAGER/api/v1/sso/_fleet/callback`. It requires the operator role. Destroying it ends the \
+     sessions and staff roles of the accounts that use it. Import it with any ID.",
+    path: "/api/v1/fleet/identity-provider",
+    attributes: || {
+        let description = "Staff role of each group: `operator` or `support`. Everyone else is a customer.";
+        issuer_attributes().into_iter().chain([Attribute::text_map("staff_groups", description)]).collect()
+    },
 };
 
 pub const SECURITY_POLICY: RestResource = RestResource {
@@ -32,7 +45,7 @@ pub const SERVICE_ACCOUNT: RestResource = RestResource {
     attributes: account_attributes,
 };
 
-fn provider_attributes() -> Vec<Attribute> {
+fn issuer_attributes() -> Vec<Attribute> {
     vec![
         Attribute::text("issuer", "HTTPS URL of the issuer, exactly as its discovery document gives it.")
             .required(),
@@ -40,17 +53,23 @@ fn provider_attributes() -> Vec<Attribute> {
         Attribute::text("secret", "Secret of the client, if it has one.").sensitive(),
         Attribute::text("ca_pem", CA_DESCRIPTION),
         Attribute::text("scopes", "Scopes, separated by spaces. Defaults to `openid email profile groups`."),
-        Attribute::text("username_claim", "Claim that names a person as `sso:VALUE`. Defaults to `email`."),
         Attribute::text("groups_claim", "Claim that lists a person's groups. Defaults to `groups`."),
+    ]
+}
+
+fn provider_attributes() -> Vec<Attribute> {
+    let roles = [
+        Attribute::text("username_claim", "Claim that names a person as `sso:VALUE`. Defaults to `email`."),
         Attribute::text_map(
             "group_roles",
-            "Role of each group: `admin`, `developer`, `viewer` or `billing`.",
+            "Role of each group: `admin`, `developer`, `viewer`, `guest` or `billing`.",
         ),
         Attribute::text(
             "default_role",
             "Role of people who are in none of the groups. By default, they cannot sign in.",
         ),
-    ]
+    ];
+    issuer_attributes().into_iter().chain(roles).collect()
 }
 
 fn policy_attributes() -> Vec<Attribute> {
@@ -85,7 +104,7 @@ fn account_attributes() -> Vec<Attribute> {
             .required()
             .requires_replace()
             .with_validator(checks::name),
-        Attribute::text("role", "`admin`, `developer`, `viewer` or `billing`.").required(),
+        Attribute::text("role", "`admin`, `developer`, `viewer`, `guest` or `billing`.").required(),
         Attribute::set(
             "trust",
             "Rules for the OIDC tokens that can be exchanged for a token of this account.",

@@ -33,9 +33,18 @@ pub enum FleetCommand {
     /// Create, change, list and delete plans
     #[command(subcommand)]
     Plan(super::PlanCommand),
-    /// Change the price list
+    /// Show and change the prices of plans
     #[command(subcommand)]
     Prices(super::PricesCommand),
+    /// Export the charges of all organizations for your billing system
+    #[command(subcommand)]
+    Charges(super::ChargesCommand),
+    /// Put your name, logo, color and links on the console and on mail
+    #[command(subcommand)]
+    Branding(super::service::BrandingCommand),
+    /// Sign in customers and staff with your own OpenID Connect issuer
+    #[command(subcommand)]
+    Sso(super::service::FleetSsoCommand),
     /// Show who changed the fleet or any organization
     #[command(after_help = examples(&["roadstead fleet audit --since 7d"]))]
     Audit(super::audit::ManagementAuditArgs),

@@ -30,6 +30,7 @@ mod pools;
 mod recovery;
 mod roles;
 pub mod safeguards;
+pub mod service;
 mod settings;
 pub mod sso;
 mod store;

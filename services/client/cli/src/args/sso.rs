@@ -114,7 +114,7 @@ pub enum SecurityPolicyCommand {
 }
 
 #[derive(Debug, Args)]
-pub struct IdentityProviderArgs {
+pub struct IssuerArgs {
     #[command(flatten)]
     pub changes: SettingsPatchArgs,
     /// File that contains the client's secret
@@ -123,6 +123,12 @@ pub struct IdentityProviderArgs {
     /// File that contains the issuer's CA certificate, if it is not from a public CA
     #[arg(long, value_name = "FILE")]
     pub issuer_ca_file: Option<PathBuf>,
+}
+
+#[derive(Debug, Args)]
+pub struct IdentityProviderArgs {
+    #[command(flatten)]
+    pub issuer_args: IssuerArgs,
     #[command(flatten)]
     pub org_args: OrgArgs,
     #[command(flatten)]

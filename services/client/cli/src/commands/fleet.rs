@@ -28,6 +28,10 @@ pub(super) async fn run(
         FleetCommand::Audit(args) => {
             super::audit::management(&connect(connection)?, client_rest::AuditLog::Fleet, args).await
         }
+        FleetCommand::Branding(verb) => super::service::branding(&connect(connection)?.client, verb).await,
+        FleetCommand::Sso(verb) => {
+            super::service::identity_provider(&connect(connection)?.client, verb).await
+        }
         FleetCommand::Init(_) => Err(needs_server()),
         FleetCommand::VerifyBackups(output_args) => {
             super::backup::verify_backups(&connect(connection)?.client, output_args.output).await

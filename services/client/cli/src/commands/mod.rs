@@ -39,6 +39,8 @@ mod recovery;
 mod restore_preview;
 mod retained_volumes;
 mod safeguards;
+mod search;
+mod service;
 mod session;
 mod settings;
 mod shards;

@@ -8,7 +8,7 @@ use super::settings::{SETTING_COLUMNS, to_change, to_rows};
 use super::{FleetSession, connect, nothing_to_change, read_ca, read_connection_file, whole_seconds};
 use crate::args::ConnectionArgs;
 use crate::args::sso::{
-    IdentityProviderArgs, IdentityProviderCommand, SecurityPolicyArgs, SecurityPolicyCommand,
+    IdentityProviderArgs, IdentityProviderCommand, IssuerArgs, SecurityPolicyArgs, SecurityPolicyCommand,
     ServiceAccountCommand, TrustRuleArgs,
 };
 use crate::output::{
@@ -38,17 +38,8 @@ pub(super) async fn identity_provider(fleet: &FleetSession, command: IdentityPro
             print(output_args.output, &provider, &to_rows("", &provider), &SETTING_COLUMNS)
         }
         IdentityProviderCommand::Update(args) => {
-            let mut changes = args.changes;
-            if let Some(file) = &args.secret_file {
-                changes
-                    .settings
-                    .push(json!({"secret": read_connection_file(file, "client secret", true)?.trim()}));
-            }
-            if let Some(file) = &args.issuer_ca_file {
-                changes.settings.push(json!({"ca_pem": read_ca(file)?}));
-            }
-
-            let provider = fleet.client.update_identity_provider(&org, &to_change(changes)?).await?;
+            let provider =
+                fleet.client.update_identity_provider(&org, &issuer_patch(args.issuer_args)?).await?;
             let sentence = match provider["issuer"].as_str() {
                 Some(issuer) => format!("Members of {org} can sign in with {issuer}.\n{redirect}"),
                 None => format!("Single sign-on is off for {org}."),
@@ -56,6 +47,18 @@ pub(super) async fn identity_provider(fleet: &FleetSession, command: IdentityPro
             print_result(args.output_args.output, &provider, &sentence)
         }
     }
+}
+
+/// Returns the merge patch for an identity provider.
+pub(super) fn issuer_patch(args: IssuerArgs) -> Result<Value> {
+    let mut changes = args.changes;
+    if let Some(file) = &args.secret_file {
+        changes.settings.push(json!({"secret": read_connection_file(file, "client secret", true)?.trim()}));
+    }
+    if let Some(file) = &args.issuer_ca_file {
+        changes.settings.push(json!({"ca_pem": read_ca(file)?}));
+    }
+    to_change(changes)
 }
 
 pub(super) async fn security_policy(fleet: &FleetSession, command: SecurityPolicyCommand) -> Result<()> {

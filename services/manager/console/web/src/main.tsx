@@ -3,7 +3,10 @@
 import { QueryClientProvider } from "@tanstack/react-query";
 import { RouterProvider } from "@tanstack/react-router";
 import { createRoot } from "react-dom/client";
+import { connection } from "./api/connection";
 import { whenSignedOut, whenUnconfirmed } from "./api/http";
+import { returnFromIssuer } from "./pages/auth/linkedAccount";
+import { ConnectionBanner } from "./pages/ConnectionBanner";
 import { queryClient, router } from "./router";
 import { sessionQuery } from "./session";
 import "./style.css";
@@ -11,10 +14,20 @@ import { showWarningToast } from "./ui/overlays";
 import { applyTheme, savedTheme } from "./ui/theme";
 
 applyTheme(savedTheme());
+returnFromIssuer();
 
-// If the session ends while a page is open, rerun the route guard, which redirects to the sign-in page.
+connection.start();
+connection.onRecovery(() => void queryClient.invalidateQueries({ predicate: ({ state }) => state.status === "error" }));
+
+/** The elements that can hold input which is not saved yet. */
+const EDITABLE = '#content form, .dialog form, .cm-content[contenteditable="true"]';
+
+// If the session ends, a page with input stays. For any other, the route guard redirects to the sign-in page.
 whenSignedOut(() => {
-  if (queryClient.getQueryData(sessionQuery.queryKey)) {
+  if (!queryClient.getQueryData(sessionQuery.queryKey)) return;
+  const hasInput = document.querySelector(EDITABLE) !== null;
+  connection.setSignedOut(hasInput);
+  if (!hasInput) {
     queryClient.setQueryData(sessionQuery.queryKey, null);
     void router.invalidate();
   }

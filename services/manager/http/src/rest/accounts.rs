@@ -17,7 +17,7 @@ use fleet_model::{EmailAddress, Page, SecretString, Session, User};
 use manager_core::CoreState;
 use manager_core::changefeed::announce_access_change;
 use manager_core::problem::ApiError;
-use manager_db::{LinkPurpose, ProvenAccount};
+use manager_db::{LinkPurpose, ProvenAccount, is_link};
 use manager_identity::IdentityState;
 use manager_identity::accounts::{self, no_such_link, totp};
 use manager_identity::auth::Caller;
@@ -48,7 +48,8 @@ pub(super) async fn start_reset(
     accounts::admit_message(&state, LinkPurpose::Reset, &request.email, client.address)?;
     let deadline = tokio::time::Instant::now() + MIN_RESET_DURATION;
     let (_, hash) = session::account_of(&state, &request.email).await?;
-    let outcome = match hash {
+    // The mailbox must not open an account that the identity provider has disabled.
+    let outcome = match hash.filter(|hash| !is_link(hash)) {
         Some(_) => accounts::create_link(&state, LinkPurpose::Reset, &request.email, None).await.map(drop),
         None => state.mail.probe().await,
     };
@@ -75,7 +76,11 @@ pub(super) async fn confirm_reset(
             .ok_or_else(no_such_link)?,
     };
     client.sender.note_account(&state, link.email.as_str()).await?;
-    let user = state.db.user_by_email(&link.email).await?.ok_or_else(no_such_link)?.user;
+    let row = state.db.user_by_email(&link.email).await?.ok_or_else(no_such_link)?;
+    if link.purpose == LinkPurpose::Reset && row.password_hash.as_deref().is_some_and(is_link) {
+        return Err(no_such_link());
+    }
+    let user = row.user;
     // The link may be older than the policy or the membership.
     if link.purpose == LinkPurpose::Recovery {
         admit_recovery(&state, user.id).await?;
@@ -95,7 +100,7 @@ pub(super) async fn confirm_reset(
     session::sign_in_response(&state, &client, account).await
 }
 
-fn signed_in_user(caller: &Caller) -> ApiResult<&User> {
+pub(super) fn signed_in_user(caller: &Caller) -> ApiResult<&User> {
     caller
         .user()
         .ok_or(ApiError::Forbidden("an API token has no account; sign in with `roadstead login URL`"))
@@ -103,23 +108,25 @@ fn signed_in_user(caller: &Caller) -> ApiResult<&User> {
 
 async fn security_of(state: &CoreState, user: &User) -> ApiResult<Json<AccountSecurity>> {
     let codes_left = totp::recovery_codes_left(state, user.id).await?;
+    let hash = state.db.user(user.id).await?.and_then(|row| row.password_hash);
     Ok(Json(AccountSecurity {
+        linked: hash.as_deref().is_some_and(is_link),
         email_verified: state.db.is_verified(user.id).await?,
         totp_enabled: codes_left.is_some(),
         recovery_codes_left: codes_left.unwrap_or_default(),
     }))
 }
 
-/// Checks the password again, so that a stolen session cannot change the second factor.
-async fn require_password(
+/// Checks the password again, so that a stolen session cannot change the second factor. Returns its hash.
+pub(super) async fn require_password(
     state: &IdentityState,
     client: &SignInClient,
     user: &User,
     password: &SecretString,
-) -> ApiResult<()> {
+) -> ApiResult<String> {
     let hash = state.db.user(user.id).await?.and_then(|row| row.password_hash);
     if session::password_matches(state, client, user.email.as_str(), password, hash.as_deref()).await? {
-        return Ok(());
+        return Ok(hash.unwrap_or_default());
     }
     Err(ApiError::Forbidden("the password is incorrect"))
 }

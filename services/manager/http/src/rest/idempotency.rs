@@ -68,7 +68,9 @@ struct StoredResponse {
 pub(super) async fn once(Extract(state): Extract<Arc<HttpState>>, request: Request, next: Next) -> Response {
     let caller = request.extensions().get::<Caller>().cloned();
     // These bodies hold a password, of which not even a fast hash may be stored.
-    let has_password = request.uri().path().starts_with("/api/v1/session/totp");
+    let has_password = ["/api/v1/session/totp", "/api/v1/session/link"]
+        .iter()
+        .any(|path| request.uri().path().starts_with(path));
     let key = request.headers().get(HEADER).filter(|_| !has_password).cloned();
     match (request.method(), caller, key) {
         (&Method::POST, Some(caller), Some(key)) => handle_with_key(state, caller, key, request, next)

@@ -17,6 +17,7 @@ mod audit_logs;
 mod backup;
 mod billing;
 mod body;
+mod branding;
 mod clients;
 mod cloud;
 mod cluster_state;

@@ -76,7 +76,7 @@ pub(super) async fn delete(state: State<Arc<CoreState>>, Path(name): Path<String
         MemberChangeOutcome::Missing => return Err(ApiError::NotFound(OPERATOR)),
         MemberChangeOutcome::LastAdmin => {
             return Err(ApiError::Conflict(
-                "this is the fleet's last operator; add another one first".to_owned(),
+                "this is the fleet's last operator with a password; add another one first".to_owned(),
             ));
         }
     }

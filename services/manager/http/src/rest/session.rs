@@ -7,7 +7,7 @@ use axum::Json;
 use axum::extract::{FromRequestParts, State};
 use axum::http::header::{CACHE_CONTROL, SET_COOKIE, USER_AGENT};
 use axum::http::request::Parts;
-use axum::http::{HeaderValue, StatusCode};
+use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use base_ids::UserId;
 use fleet_model::{
@@ -15,12 +15,12 @@ use fleet_model::{
 };
 use manager_core::problem::ApiError;
 use manager_core::{CoreState, changefeed, secret};
-use manager_db::{LinkPurpose, ProvenAccount};
+use manager_db::{LinkPurpose, ProvenAccount, is_link};
 use manager_identity::IdentityState;
 use manager_identity::accounts::{self, totp};
 use manager_identity::auth::{self, Caller, password};
 
-use super::access::COOKIE;
+use super::access::{self, COOKIE};
 use super::body::JsonBody;
 use super::refusals::SenderNote;
 use super::{ApiResult, PeerAddress};
@@ -37,6 +37,28 @@ pub(super) struct SignInClient {
     pub(super) address: IpAddr,
     pub(super) sender: SenderNote,
     user_agent: Option<String>,
+    /// The request's method, URI and headers, which may hold a session.
+    head: (Method, Uri, HeaderMap),
+}
+
+impl SignInClient {
+    /// Returns the session of `user` with which the request was sent. A linked account has no other proof.
+    async fn caller(&self, state: &CoreState, user: &User) -> ApiResult<Caller> {
+        let (method, uri, headers) = &self.head;
+        match access::authenticate(state, method, uri, headers).await {
+            Ok(caller) if caller.user().is_some_and(|signed_in| signed_in.id == user.id) => Ok(caller),
+            Ok(_) | Err(ApiError::Unauthorized) => Err(ApiError::WrongPassword(
+                "the account with this email address uses single sign-on; sign in first, and open the link again",
+            )),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Records the client in the list of sessions.
+    pub(super) async fn describe(&self, state: &CoreState, session: &Session) -> ApiResult<()> {
+        let address = self.address.to_string();
+        Ok(state.db.describe_session(&session.id, &address, self.user_agent.as_deref()).await?)
+    }
 }
 
 impl<S: Send + Sync> FromRequestParts<S> for SignInClient {
@@ -49,6 +71,7 @@ impl<S: Send + Sync> FromRequestParts<S> for SignInClient {
             address: peer.0.ip().to_canonical(),
             sender: parts.extensions.get().cloned().unwrap_or_default(),
             user_agent: user_agent.map(|text| text.chars().take(MAX_USER_AGENT_CHARS).collect()),
+            head: (parts.method.clone(), parts.uri.clone(), parts.headers.clone()),
         })
     }
 }
@@ -149,7 +172,9 @@ pub(super) async fn accept(
         secret::split(secret::INVITATION_PREFIX, request.invitation.expose()).ok_or_else(missing)?;
 
     let operator_link = accounts::find_link(&state, LinkPurpose::Operator, &request.invitation).await?;
-    let (user, hash) = match &operator_link {
+    let support_link = accounts::find_link(&state, LinkPurpose::Support, &request.invitation).await?;
+    let staff_link = operator_link.or(support_link);
+    let (user, hash) = match &staff_link {
         Some(link) => account_of(&state, &link.email).await?,
         None => {
             let row = state.db.invitation(id).await?.ok_or_else(missing)?;
@@ -160,12 +185,18 @@ pub(super) async fn accept(
         }
     };
 
+    if staff_link.is_some() && hash.as_deref().is_some_and(is_link) {
+        return Err(ApiError::Forbidden(
+            "your account uses single sign-on, so only its groups give it a staff role",
+        ));
+    }
+
     let totp_code = request.totp_code.as_ref();
     let account =
         prove_account(&state, &client, user, hash, &request.name, &request.password, totp_code).await?;
 
-    let is_accepted = match &operator_link {
-        Some(link) => state.db.add_operator(link, &account).await?,
+    let is_accepted = match &staff_link {
+        Some(link) => state.db.add_staff(link, &account).await?,
         None => state.db.accept_invitation(id, &account).await?,
     };
     if !is_accepted {
@@ -195,6 +226,7 @@ pub(super) async fn prove_account(
     totp_code: Option<&SecretString>,
 ) -> ApiResult<ProvenAccount> {
     let password_hash = match stored_hash {
+        Some(link) if is_link(&link) => client.caller(state, &user).await.map(|_| link)?,
         Some(hash) => {
             if !password_matches(state, client, user.email.as_str(), password, Some(hash.as_str())).await? {
                 return Err(ApiError::WrongPassword(
@@ -205,7 +237,7 @@ pub(super) async fn prove_account(
             hash
         }
         None => {
-            user.name = validate_display_name(name)?;
+            user.name = accounts::display_name(name)?;
             hash_new_password(state, client, password).await?
         }
     };
@@ -248,14 +280,20 @@ pub(super) async fn sign_in_response(
     client: &SignInClient,
     account: ProvenAccount,
 ) -> ApiResult<Response> {
-    let session = auth::start_session(state, account.user).await?;
+    // Only the identity provider can prolong the sign-in of a linked account.
+    let session = if is_link(&account.password_hash) {
+        let caller = client.caller(state, &account.user).await?;
+        auth::copy_session(state, &caller).await?.ok_or(ApiError::Unauthorized)?
+    } else {
+        auth::start_session(state, account.user).await?
+    };
     // A new password ends all sessions. It may have been set while the old one was being checked.
     let current_hash = state.db.user(session.user.id).await?.and_then(|row| row.password_hash);
     if current_hash != Some(account.password_hash) {
         state.db.delete_session(&session.id).await?;
         return Err(ApiError::WrongPassword(INVALID_CREDENTIALS));
     }
-    state.db.describe_session(&session.id, &client.address.to_string(), client.user_agent.as_deref()).await?;
+    client.describe(state, &session).await?;
     let cookie = session_cookie(&session.secret, auth::MAX_SESSION_LIFETIME.as_secs())?;
     let mut response = (StatusCode::CREATED, Json(session)).into_response();
     response.headers_mut().insert(SET_COOKIE, cookie);
@@ -268,22 +306,4 @@ fn session_cookie(secret: &str, max_age_seconds: u64) -> ApiResult<HeaderValue> 
     let text =
         format!("{COOKIE}={secret}; Path=/; Secure; HttpOnly; SameSite=Strict; Max-Age={max_age_seconds}");
     HeaderValue::try_from(text).map_err(|error| ApiError::Internal(Box::new(error)))
-}
-
-/// Validates a user's display name: a single line without control or bidirectional override characters.
-fn validate_display_name(name: &str) -> ApiResult<String> {
-    let name = name.trim();
-    if name.is_empty() {
-        return Err(ApiError::Contradiction { field: "/name", reason: "a new account needs a name" });
-    }
-    let is_bidi_control =
-        |c: char| matches!(c, '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
-    let is_valid = (1..=100).contains(&name.chars().count())
-        && !name
-            .chars()
-            .any(|c| c.is_control() || is_bidi_control(c) || matches!(c, '\u{2028}' | '\u{2029}'));
-    if is_valid {
-        return Ok(name.to_owned());
-    }
-    Err(ApiError::field("/name", "must be 1 to 100 characters and contain no control characters"))
 }

@@ -30,9 +30,12 @@ fn require_sign_up(state: &CoreState) -> ApiResult<()> {
 
 #[utoipa::path(get, path = "/api/v1/sign-ups", operation_id = "get_sign_up_policy", tag = "accounts",
     responses((status = 200, body = SignUpPolicy)))]
-pub(super) async fn policy(state: State<Arc<CoreState>>) -> Json<SignUpPolicy> {
-    let config = &state.config;
-    Json(SignUpPolicy { enabled: config.sign_up, requires_approval: config.sign_up_rules.require_approval })
+pub(super) async fn policy(state: State<Arc<CoreState>>) -> ApiResult<Json<SignUpPolicy>> {
+    Ok(Json(SignUpPolicy {
+        enabled: state.config.sign_up,
+        requires_approval: state.config.sign_up_rules.require_approval,
+        single_sign_on: manager_identity::sso::fleet::get(&state).await?.issuer.is_some(),
+    }))
 }
 
 #[utoipa::path(post, path = "/api/v1/sign-ups", request_body = CreateEmailLink, operation_id = "create_sign_up",

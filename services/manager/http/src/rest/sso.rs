@@ -13,19 +13,25 @@ use axum::http::{HeaderMap, StatusCode, Uri};
 use axum::response::{AppendHeaders, IntoResponse, Response};
 use base_ids::Slug;
 use fleet_model::SecretString;
-use fleet_model::sso::{CliCode, CliCredential, CreateCliCode, IdentityProvider, RedeemCliCode};
+use fleet_model::sso::{
+    CliCode, CliCredential, CreateCliCode, FLEET_SIGN_IN, FleetIdentityProvider, IdentityProvider,
+    RedeemCliCode,
+};
 use manager_core::CoreState;
 use manager_core::problem::ApiError;
 use manager_identity::IdentityState;
 use manager_identity::auth::{self, Caller};
 use manager_identity::sso;
+use manager_identity::sso::fleet::{self, LinkRequest};
 use manager_identity::sso::provider::{self, FLOW_LIFETIME, SESSION_LIFETIME, WaitingCli};
+use serde::Deserialize;
 use serde_json::{Value, json};
-use url::form_urlencoded;
+use url::{Url, form_urlencoded};
 
 use super::access::{self, OrganizationContext};
 use super::body::JsonBody;
-use super::{ApiResult, PeerAddress};
+use super::session::SignInClient;
+use super::{ApiResult, PeerAddress, accounts};
 
 /// Name of the cookie that ties the issuer's response to the browser that started the sign-in.
 const FLOW_COOKIE: &str = "__Host-sso-flow";
@@ -54,6 +60,27 @@ pub(super) async fn update_provider(
     provider::update(&state, ctx.organization.id, &patch).await.map(Json)
 }
 
+#[utoipa::path(get, path = "/api/v1/fleet/identity-provider", operation_id = "get_fleet_identity_provider",
+    responses((status = 200, body = FleetIdentityProvider)))]
+pub(super) async fn get_fleet_provider(
+    state: State<Arc<CoreState>>,
+) -> ApiResult<Json<FleetIdentityProvider>> {
+    fleet::get(&state).await.map(Json)
+}
+
+#[utoipa::path(patch, path = "/api/v1/fleet/identity-provider", operation_id = "update_fleet_identity_provider",
+    description = "Configures the sign-in of customers and staff. A change that could take a staff role from someone \
+     takes it from all who got one from a group, until they sign in again.",
+    request_body(content = FleetIdentityProvider, content_type = "application/merge-patch+json"),
+    responses((status = 200, body = FleetIdentityProvider),
+        (status = 409, description = "The issuer cannot be used, or the fleet's upgrade is not finalized.")))]
+pub(super) async fn update_fleet_provider(
+    state: State<Arc<CoreState>>,
+    JsonBody(patch): JsonBody<Value>,
+) -> ApiResult<Json<FleetIdentityProvider>> {
+    fleet::update(&state, &patch).await.map(Json)
+}
+
 /// Sends the browser to the console's page that confirms a sign-in. The CLI adds the parameters `port` and `challenge`.
 pub(super) async fn open_confirmation(Path(organization): Path<String>, uri: Uri) -> ApiResult<Response> {
     let organization: Slug = organization.parse().map_err(|_| ApiError::NotFound("organization"))?;
@@ -75,14 +102,46 @@ pub(super) async fn start(
     }
     sso::admit(&state, peer.0.ip())?;
 
-    // The cookie is bound to this host. A forged one gains nothing, because the issuer checks the redirect URI.
+    let host = host_of(&uri, &headers);
+    let started = match organization.as_str() {
+        FLEET_SIGN_IN => fleet::start(&state, host, waiting_cli(&uri)?, None).await?,
+        name => provider::start(&state, name, host, waiting_cli(&uri)?).await?,
+    };
+    Ok(flow_response(started))
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct StartLink {
+    password: SecretString,
+}
+
+/// Like [`start`], for a sign-in at the operator's issuer that replaces the password of the caller's account.
+pub(super) async fn start_link(
+    state: State<Arc<IdentityState>>,
+    client: SignInClient,
+    caller: Caller,
+    uri: Uri,
+    headers: HeaderMap,
+    JsonBody(request): JsonBody<StartLink>,
+) -> ApiResult<Response> {
+    let user = accounts::signed_in_user(&caller)?.clone();
+    let password_hash = accounts::require_password(&state, &client, &user, &request.password).await?;
+    let link = LinkRequest { user, password_hash };
+    fleet::start(&state, host_of(&uri, &headers), None, Some(link)).await.map(flow_response)
+}
+
+/// The flow's cookie is bound to this host. A forged one gains nothing, because the issuer checks the redirect URI.
+fn host_of<'a>(uri: &'a Uri, headers: &'a HeaderMap) -> &'a str {
     let host =
         uri.authority().map(|authority| authority.as_str()).or_else(|| headers.get(HOST)?.to_str().ok());
-    let (url, flow) =
-        provider::start(&state, &organization, host.unwrap_or_default(), waiting_cli(&uri)?).await?;
+    host.unwrap_or_default()
+}
+
+fn flow_response((url, flow): (Url, String)) -> Response {
     let flow_cookie = [(SET_COOKIE, cookie(FLOW_COOKIE, &flow, "Lax", FLOW_LIFETIME.as_secs()))];
     let body = Json(json!({"url": url.as_str()}));
-    Ok((StatusCode::ACCEPTED, flow_cookie, [(CACHE_CONTROL, "no-store")], body).into_response())
+    (StatusCode::ACCEPTED, flow_cookie, [(CACHE_CONTROL, "no-store")], body).into_response()
 }
 
 fn waiting_cli(uri: &Uri) -> ApiResult<Option<WaitingCli>> {
@@ -98,12 +157,12 @@ fn waiting_cli(uri: &Uri) -> ApiResult<Option<WaitingCli>> {
 /// Receives the issuer's response, and signs in the browser or the waiting CLI.
 pub(super) async fn callback(
     state: State<Arc<IdentityState>>,
-    Extension(peer): Extension<PeerAddress>,
+    client: SignInClient,
     Path(organization): Path<String>,
     uri: Uri,
     headers: HeaderMap,
 ) -> ApiResult<Response> {
-    sso::admit(&state, peer.0.ip())?;
+    sso::admit(&state, client.address)?;
 
     let given_state = parameter(&uri, "state").unwrap_or_default();
     let flow = headers
@@ -118,14 +177,16 @@ pub(super) async fn callback(
         ))?;
 
     let session = match parameter(&uri, "code") {
-        Some(code) => provider::finish(&state, &flow, &code).await,
+        Some(code) => finish(&state, &client, &organization, &flow, &code).await,
         None => Err(provider::refusal(&parameter(&uri, "error").unwrap_or_default())),
     };
 
     let end_flow = cookie(FLOW_COOKIE, "", "Lax", 0);
     let Some(cli) = &flow.cli else {
         let session = match session {
-            Ok(session) => cookie(access::COOKIE, &session.secret, "Strict", SESSION_LIFETIME.as_secs()),
+            Ok(session) => {
+                cookie(access::COOKIE, session.secret.expose(), "Strict", SESSION_LIFETIME.as_secs())
+            }
             // The issuer must not be able to complete a failed sign-in later.
             Err(error) => return Ok(([(SET_COOKIE, end_flow)], error).into_response()),
         };
@@ -133,12 +194,28 @@ pub(super) async fn callback(
         return Ok(redirect("/#signed-in", vec![session, end_flow]));
     };
 
-    let code = session.and_then(|session| {
-        let credential =
-            CliCredential { secret: SecretString::new(session.secret), expires_at: session.token.expires_at };
-        sso::cli_code(&state, &cli.challenge, &credential)
-    });
+    let code = session.and_then(|credential| sso::cli_code(&state, &cli.challenge, &credential));
     Ok(redirect(&cli_url(cli, code).await, vec![end_flow]))
+}
+
+/// Redeems the issuer's code, and returns the new session's credential.
+async fn finish(
+    state: &IdentityState,
+    client: &SignInClient,
+    organization: &str,
+    flow: &provider::SignInFlow,
+    code: &str,
+) -> ApiResult<CliCredential> {
+    if organization != FLEET_SIGN_IN {
+        let created = provider::finish(state, flow, code).await?;
+        return Ok(CliCredential {
+            secret: SecretString::new(created.secret),
+            expires_at: created.token.expires_at,
+        });
+    }
+    let session = fleet::finish(state, flow, code).await?;
+    client.describe(state, &session).await?;
+    Ok(CliCredential { secret: SecretString::new(session.secret), expires_at: Some(session.expires_at) })
 }
 
 /// Handles `DELETE /api/v1/session` for a caller who used single sign-on.
@@ -159,8 +236,7 @@ pub(super) async fn create_cli_code(
         return Err(ApiError::field("/challenge", "must be 43 characters of base64url"));
     }
     let session = auth::copy_session(&state, &caller).await?;
-    let session = session
-        .ok_or(ApiError::Forbidden("only a session that began with a password can sign in the CLI"))?;
+    let session = session.ok_or(ApiError::Forbidden("only the session of an account can sign in the CLI"))?;
     let credential =
         CliCredential { secret: SecretString::new(session.secret), expires_at: Some(session.expires_at) };
     Ok((StatusCode::CREATED, Json(CliCode { code: sso::cli_code(&state, &request.challenge, &credential)? })))

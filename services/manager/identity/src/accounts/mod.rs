@@ -49,44 +49,50 @@ pub fn no_such_link() -> ApiError {
     ApiError::NotFound("link; it may have expired or been used")
 }
 
-fn message_for(purpose: LinkPurpose) -> LinkMessage<'static> {
-    let (subject, introduction, page, lifetime) = match purpose {
+/// Returns the subject, the introduction, the page and the lifetime of a link to the service `name`.
+fn message_for(purpose: LinkPurpose, name: &str) -> (String, &'static str, &'static str, Duration) {
+    match purpose {
         LinkPurpose::SignUp => (
-            "Finish signing up for Roadstead",
+            format!("Finish signing up for {name}"),
             "Open this link to create your organization:",
             "/sign-up",
             HOUR,
         ),
         LinkPurpose::Verification => (
-            "Verify your email address for Roadstead",
+            format!("Verify your email address for {name}"),
             "Open this link while you are signed in, to verify your address:",
             "/account/security",
             HOUR,
         ),
         LinkPurpose::Reset => (
-            "Reset your Roadstead password",
+            format!("Reset your {name} password"),
             "Open this link to choose a new password:",
             "/reset-password",
             HOUR,
         ),
         LinkPurpose::Recovery => (
-            "Recover your Roadstead account",
+            format!("Recover your {name} account"),
             "Open this link to choose a new password. That also removes your second factor, API tokens and kubeconfigs:",
             "/reset-password",
             HOUR * 24,
         ),
         LinkPurpose::Operator => (
-            "Invitation to operate a Roadstead fleet",
+            format!("Invitation to operate {name}"),
             "You are invited to become an operator. Open this link to accept:",
             "/accept",
             INVITATION_LIFETIME,
         ),
-    };
-    LinkMessage { subject, introduction, page, lifetime }
+        LinkPurpose::Support => (
+            format!("Invitation to the support team of {name}"),
+            "You are invited to the support role, which can read the state of all organizations. Open this link to accept:",
+            "/accept",
+            INVITATION_LIFETIME,
+        ),
+    }
 }
 
 fn prefix_for(purpose: LinkPurpose) -> &'static str {
-    if purpose == LinkPurpose::Operator { secret::INVITATION_PREFIX } else { LINK_PREFIX }
+    if purpose.staff_role().is_some() { secret::INVITATION_PREFIX } else { LINK_PREFIX }
 }
 
 /// Decides whether `client`, who need not be signed in, may cause a message to `email`.
@@ -127,7 +133,8 @@ pub fn create_link<'a>(
 ) -> BoxFuture<'a, Result<Option<String>, ApiError>> {
     Box::pin(async move {
         let code = secret::generate(prefix_for(purpose));
-        let message = message_for(purpose);
+        let (subject, introduction, page, lifetime) = message_for(purpose, &state.branding().name);
+        let message = LinkMessage { subject: &subject, introduction, page, lifetime };
         let mailed = state.mail.send_link(email, &message, &code.plaintext).await?;
         let link = EmailLink {
             id: code.id,
@@ -184,7 +191,7 @@ pub fn send_invitation<'a>(
             state.mail.limit(&format!("invitation {id} {email}"), RECIPIENT_LIMIT, now)?;
         }
         let name = &organization.name;
-        let subject = format!("Invitation to {name} on Roadstead");
+        let subject = format!("Invitation to {name} on {}", state.branding().name);
         let introduction = format!("You are invited to the organization {name}. Open this link to accept:");
         let message = LinkMessage {
             subject: &subject,
@@ -194,4 +201,22 @@ pub fn send_invitation<'a>(
         };
         state.mail.send_link(email, &message, code).await
     })
+}
+
+/// Validates a user's display name: a single line without control or bidirectional override characters.
+pub fn display_name(name: &str) -> Result<String, ApiError> {
+    let name = name.trim();
+    if name.is_empty() {
+        return Err(ApiError::Contradiction { field: "/name", reason: "a new account needs a name" });
+    }
+    let is_bidi_control =
+        |c: char| matches!(c, '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+    let is_valid = (1..=100).contains(&name.chars().count())
+        && !name
+            .chars()
+            .any(|c| c.is_control() || is_bidi_control(c) || matches!(c, '\u{2028}' | '\u{2029}'));
+    if is_valid {
+        return Ok(name.to_owned());
+    }
+    Err(ApiError::field("/name", "must be 1 to 100 characters and contain no control characters"))
 }

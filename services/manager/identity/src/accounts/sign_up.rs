@@ -23,7 +23,7 @@ pub const NO_SUCH_SIGN_UP: ApiError = ApiError::NotFound("sign-up; it may have e
 /// it only stores the request, and returns that.
 ///
 /// # Errors
-/// `Conflict` if the name is taken or the mailbox has reached its limit, and `RateQuotaExceeded` if the network of
+/// `NameTaken`, `QuotaExceeded` if the mailbox has reached its limit, and `RateQuotaExceeded` if the network of
 /// `client` has. The link then stays valid.
 pub fn confirm<'a>(
     state: &'a CoreState,
@@ -91,9 +91,8 @@ pub fn approve<'a>(state: &'a CoreState, name: &'a Slug) -> BoxFuture<'a, Result
         };
 
         let url = state.mail.manager_url().unwrap_or_default();
-        let text =
-            format!("Your organization {name} is ready. Sign in with your password:\n\n{url}/sign-in\n");
-        Ok(notify(state, sign_up, "Your Roadstead sign-up was approved", &text).await)
+        let text = format!("Your organization {name} is ready. Sign in here:\n\n{url}/sign-in\n");
+        Ok(notify(state, sign_up, "approved", &text).await)
     })
 }
 
@@ -105,13 +104,14 @@ pub fn reject<'a>(state: &'a CoreState, name: &'a Slug) -> BoxFuture<'a, Result<
     Box::pin(async move {
         let sign_up = state.db.reject_sign_up(name).await?.ok_or(NO_SUCH_SIGN_UP)?;
         let text = format!("The operator has rejected your request for the organization {name}.\n");
-        Ok(notify(state, sign_up, "Your Roadstead sign-up was rejected", &text).await)
+        Ok(notify(state, sign_up, "rejected", &text).await)
     })
 }
 
 /// Sends the message after the decision is stored, so that a mailbox that refuses mail cannot prevent a rejection.
-async fn notify(state: &CoreState, sign_up: PendingSignUp, subject: &str, text: &str) -> SignUpDecision {
-    let notified = state.mail.send_notice(&sign_up.email, subject, text).await.unwrap_or(false);
+async fn notify(state: &CoreState, sign_up: PendingSignUp, decision: &str, text: &str) -> SignUpDecision {
+    let subject = format!("Your {} sign-up was {decision}", state.branding().name);
+    let notified = state.mail.send_notice(&sign_up.email, &subject, text).await.unwrap_or(false);
     SignUpDecision { organization: sign_up.organization, email: sign_up.email, notified }
 }
 

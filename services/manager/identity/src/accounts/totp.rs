@@ -151,9 +151,14 @@ pub fn enroll<'a>(state: &'a CoreState, user: &'a User) -> BoxFuture<'a, Result<
             Ok(())
         })
         .await?;
-        let label: String = url::form_urlencoded::byte_serialize(user.email.as_str().as_bytes()).collect();
+        // Authenticator apps do not take a plus sign for a space.
+        let escape = |text: &str| {
+            url::form_urlencoded::byte_serialize(text.as_bytes()).collect::<String>().replace('+', "%20")
+        };
+        let label = escape(user.email.as_str());
+        let issuer = escape(&state.branding().name);
         let encoded = base32(&key);
-        let uri = format!("otpauth://totp/Roadstead:{label}?secret={encoded}&issuer=Roadstead");
+        let uri = format!("otpauth://totp/{issuer}:{label}?secret={encoded}&issuer={issuer}");
         Ok(TotpKey { secret: encoded, uri })
     })
 }

@@ -12,6 +12,7 @@ use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use base_clock::Timestamp;
 use base_ids::{ClusterId, OrgId, Slug, UserId};
+use fleet_model::accounts::StaffRole;
 use fleet_model::security_policy::SignInRequirement;
 use fleet_model::{
     Actor, ActorKind, ApiToken, CreateToken, CreatedToken, Identity, Membership, Organization, Role,
@@ -345,7 +346,8 @@ async fn find_session(
     if row.secret_hash != secret::hash(secret) || row.expires_at <= now {
         return Ok(None);
     }
-    let session_ends_at = saturating_add(row.created_at, MAX_SESSION_LIFETIME);
+    let lifetime = if row.is_linked { crate::sso::provider::SESSION_LIFETIME } else { MAX_SESSION_LIFETIME };
+    let session_ends_at = saturating_add(row.created_at, lifetime);
     let expires_at = saturating_add(now, SESSION_IDLE_TIMEOUT).min(session_ends_at);
     if row.expires_at.saturating_add(SESSION_EXTENSION_STEP).is_ok_and(|due| due <= expires_at) {
         match state.db.extend_session(id, expires_at).await {

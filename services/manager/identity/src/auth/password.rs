@@ -96,6 +96,7 @@ impl PasswordService {
         if password.expose().chars().count() > MAX_CHARS {
             return Ok(false);
         }
+        let hash = hash.filter(|hash| !manager_db::is_link(hash));
         let has_hash = hash.is_some();
         let hash = hash.unwrap_or(&self.dummy_hash).to_owned();
         let password = password.clone();

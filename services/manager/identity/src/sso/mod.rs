@@ -1,10 +1,12 @@
 //! Signs in people and programs with tokens from OpenID Connect issuers that an organization trusts.
 //!
 //! [`provider`] has single sign-on, and [`service_accounts`] the identities for programs. Both end in an API token
-//! that names its principal and belongs to one organization. [`cli_code`] passes a credential from a browser to the CLI.
+//! that names its principal and belongs to one organization. [`fleet`] has the operator's own issuer, which signs in
+//! accounts. [`cli_code`] passes a credential from a browser to the CLI.
 //!
 //! Not here: verifying an issuer's signature (`tenant_outbound::oidc`).
 
+pub mod fleet;
 pub mod provider;
 pub mod service_accounts;
 

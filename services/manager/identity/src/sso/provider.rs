@@ -19,6 +19,7 @@ use manager_core::problem::{ApiError, FieldErrors, concurrent_modification};
 use manager_core::time::saturating_add;
 use manager_core::{CoreState, documents, secret};
 use manager_db::{Document, DocumentOwner, PrincipalToken, TokenChange};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tenant_outbound::CallLimits;
@@ -34,6 +35,8 @@ use crate::auth::Caller;
 const NAME: &str = "default";
 const FLOW: &str = "flow";
 const DEFAULT_SCOPES: &str = "openid email profile groups";
+
+const NO_SINGLE_SIGN_ON: ApiError = ApiError::NotFound("organization with single sign-on");
 
 /// The time that a person has to sign in at the issuer.
 pub const FLOW_LIFETIME: Duration = Duration::from_secs(15 * 60);
@@ -79,12 +82,15 @@ pub struct WaitingCli {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct SignInFlow {
     organization: OrgId,
-    issuer: String,
+    pub(super) issuer: String,
     redirect_uri: String,
     state: String,
     nonce: String,
     verifier: SecretString,
     pub cli: Option<WaitingCli>,
+    /// The account that this sign-in links to the operator's issuer.
+    #[serde(default)]
+    pub(super) link: Option<super::fleet::LinkRequest>,
 }
 
 fn secret_context(organization: OrgId) -> String {
@@ -112,13 +118,6 @@ pub fn update<'a>(
     patch: &'a Value,
 ) -> BoxFuture<'a, Result<IdentityProvider, ApiError>> {
     Box::pin(async move {
-        // A merge drops an unknown field whose value is null.
-        let known = serde_json::json!(IdentityProvider::default());
-        let is_unknown = |name: &&String| *name != "secret" && known.get(name.as_str()).is_none();
-        if let Some(name) = patch.as_object().and_then(|members| members.keys().find(is_unknown)) {
-            return Err(ApiError::field(fleet_model::pointer_step(name), "unknown field"));
-        }
-
         let stored = load(state, organization).await?;
         let mut before = IdentityProvider::default();
         if let Some(stored) = &stored {
@@ -126,39 +125,15 @@ pub fn update<'a>(
                 IdentityProvider { secret: stored.secret(state, organization)?, ..stored.provider.clone() };
         }
 
-        // `merge_patch::patched` would take a group that the patch removes for an unknown field.
-        let mut document = serde_json::json!(before);
-        merge_patch::apply(&mut document, patch);
-        let mut provider: IdentityProvider = merge_patch::parse_strictly(&document)?;
-
+        let mut provider = patched(&before, patch)?;
         let mut errors = FieldErrors::default();
         errors.add_nested("", provider.validate());
         // The number of groups also depends on the stored ones.
         errors.into_unusable(|field| field == "/group_roles")?;
-        if serde_json::to_vec(&provider).is_ok_and(|json| json.len() > MAX_PROVIDER_BYTES) {
-            return Err(ApiError::Conflict("an identity provider must not exceed 64 KiB".to_owned()));
+        for role in provider.group_roles.values().chain(&provider.default_role) {
+            crate::cluster_access::check_role_is_storable(state, *role)?;
         }
-        if provider.issuer.is_some() && provider.client_id.is_none() {
-            return Err(ApiError::Contradiction {
-                field: "/client_id",
-                reason: "an issuer needs a client ID",
-            });
-        }
-
-        // Otherwise, a caller who does not know the stored secret could have it sent to their own server.
-        let has_new_issuer = provider.issuer.is_some() && provider.issuer != before.issuer;
-        if has_new_issuer && before.secret.is_some() && patch.get("secret").is_none() {
-            let reason = "a new issuer needs the client secret again, or null if its client has none";
-            return Err(ApiError::Contradiction { field: "/secret", reason });
-        }
-
-        // Roles can be taken away while the issuer is down.
-        if let Some(issuer) = &provider.issuer
-            && (provider.issuer != before.issuer || provider.ca_pem != before.ca_pem)
-        {
-            let discovered = discover(state, organization, issuer, provider.ca_pem.as_deref()).await;
-            discovered.and_then(|issuer| authorization_endpoint(&issuer)).map_err(ApiError::Conflict)?;
-        }
+        check_client(state, organization, &before, &provider, patch).await?;
 
         let key = &state.config.fleet_key;
         let context = secret_context(organization);
@@ -186,6 +161,52 @@ pub fn update<'a>(
     })
 }
 
+/// Applies a merge patch to the settings of an identity provider.
+pub(super) fn patched<T: Serialize + DeserializeOwned>(before: &T, patch: &Value) -> Result<T, ApiError> {
+    // A merge drops an unknown field whose value is null.
+    let mut document = serde_json::json!(before);
+    let is_unknown = |name: &&String| *name != "secret" && document.get(name.as_str()).is_none();
+    if let Some(name) = patch.as_object().and_then(|members| members.keys().find(is_unknown)) {
+        return Err(ApiError::field(fleet_model::pointer_step(name), "unknown field"));
+    }
+
+    // `merge_patch::patched` would take a group that the patch removes for an unknown field.
+    merge_patch::apply(&mut document, patch);
+    if document.to_string().len() > MAX_PROVIDER_BYTES {
+        return Err(ApiError::Conflict("an identity provider must not exceed 64 KiB".to_owned()));
+    }
+    Ok(merge_patch::parse_strictly(&document)?)
+}
+
+/// Checks that the client that `patch` has made of `before` can be used. It contacts a new issuer.
+pub(super) async fn check_client(
+    state: &CoreState,
+    organization: OrgId,
+    before: &IdentityProvider,
+    provider: &IdentityProvider,
+    patch: &Value,
+) -> Result<(), ApiError> {
+    if provider.issuer.is_some() && provider.client_id.is_none() {
+        return Err(ApiError::Contradiction { field: "/client_id", reason: "an issuer needs a client ID" });
+    }
+
+    // Otherwise, a caller who does not know the stored secret could have it sent to their own server.
+    let has_new_issuer = provider.issuer.is_some() && provider.issuer != before.issuer;
+    if has_new_issuer && before.secret.is_some() && patch.get("secret").is_none() {
+        let reason = "a new issuer needs the client secret again, or null if its client has none";
+        return Err(ApiError::Contradiction { field: "/secret", reason });
+    }
+
+    // Roles can be taken away while the issuer is down.
+    if let Some(issuer) = &provider.issuer
+        && (provider.issuer != before.issuer || provider.ca_pem != before.ca_pem)
+    {
+        let discovered = discover(state, organization, issuer, provider.ca_pem.as_deref()).await;
+        discovered.and_then(|issuer| authorization_endpoint(&issuer)).map_err(ApiError::Conflict)?;
+    }
+    Ok(())
+}
+
 /// Returns the page to which browsers are sent.
 fn authorization_endpoint(issuer: &OidcIssuer) -> Result<Url, String> {
     let url = issuer.authorization_endpoint.as_deref().and_then(|text| Url::parse(text).ok());
@@ -204,36 +225,61 @@ pub fn start<'a>(
     cli: Option<WaitingCli>,
 ) -> BoxFuture<'a, Result<(Url, String), ApiError>> {
     Box::pin(async move {
-        let missing = || ApiError::NotFound("organization with single sign-on");
-        let organization = find_organization(state, name).await?.ok_or_else(missing)?;
+        let organization = find_organization(state, name).await?.ok_or(NO_SINGLE_SIGN_ON)?;
         let provider = get(state, organization.id).await?;
-        let (issuer, client_id) = provider.issuer.zip(provider.client_id).ok_or_else(missing)?;
-
-        let discovered = discover_cached(state, organization.id, &issuer, provider.ca_pem.as_deref()).await;
-        let mut url =
-            discovered.and_then(|issuer| authorization_endpoint(&issuer)).map_err(ApiError::Unavailable)?;
-
-        let flow = SignInFlow {
+        let start = FlowStart {
             organization: organization.id,
-            issuer,
-            redirect_uri: format!("https://{host}/api/v1/sso/{}/callback", organization.name),
-            state: secret::random_hex::<16>(),
-            nonce: secret::random_hex::<16>(),
-            verifier: SecretString::new(secret::random_hex::<32>()),
+            name: organization.name.as_str(),
+            host,
             cli,
+            link: None,
         };
-
-        url.query_pairs_mut()
-            .append_pair("response_type", "code")
-            .append_pair("client_id", &client_id)
-            .append_pair("redirect_uri", &flow.redirect_uri)
-            .append_pair("scope", provider.scopes.as_deref().unwrap_or(DEFAULT_SCOPES))
-            .append_pair("state", &flow.state)
-            .append_pair("nonce", &flow.nonce)
-            .append_pair("code_challenge", &challenge_for(flow.verifier.expose()))
-            .append_pair("code_challenge_method", "S256");
-        Ok((url, encrypt(state, &format!("{FLOW}/{}", organization.name), &flow, FLOW_LIFETIME)?))
+        start_flow(state, provider, start).await
     })
+}
+
+/// The parts of a [`SignInFlow`] that its caller chooses. `name` is the organization's name in paths.
+pub(super) struct FlowStart<'a> {
+    pub organization: OrgId,
+    pub name: &'a str,
+    pub host: &'a str,
+    pub cli: Option<WaitingCli>,
+    pub link: Option<super::fleet::LinkRequest>,
+}
+
+pub(super) async fn start_flow(
+    state: &IdentityState,
+    provider: IdentityProvider,
+    start: FlowStart<'_>,
+) -> Result<(Url, String), ApiError> {
+    let FlowStart { organization, name, host, cli, link } = start;
+    let (issuer, client_id) = provider.issuer.zip(provider.client_id).ok_or(NO_SINGLE_SIGN_ON)?;
+
+    let discovered = discover_cached(state, organization, &issuer, provider.ca_pem.as_deref()).await;
+    let mut url =
+        discovered.and_then(|issuer| authorization_endpoint(&issuer)).map_err(ApiError::Unavailable)?;
+
+    let flow = SignInFlow {
+        organization,
+        issuer,
+        redirect_uri: format!("https://{host}/api/v1/sso/{name}/callback"),
+        state: secret::random_hex::<16>(),
+        nonce: secret::random_hex::<16>(),
+        verifier: SecretString::new(secret::random_hex::<32>()),
+        cli,
+        link,
+    };
+
+    url.query_pairs_mut()
+        .append_pair("response_type", "code")
+        .append_pair("client_id", &client_id)
+        .append_pair("redirect_uri", &flow.redirect_uri)
+        .append_pair("scope", provider.scopes.as_deref().unwrap_or(DEFAULT_SCOPES))
+        .append_pair("state", &flow.state)
+        .append_pair("nonce", &flow.nonce)
+        .append_pair("code_challenge", &challenge_for(flow.verifier.expose()))
+        .append_pair("code_challenge_method", "S256");
+    Ok((url, encrypt(state, &format!("{FLOW}/{name}"), &flow, FLOW_LIFETIME)?))
 }
 
 /// Returns the flow in `cookie`, if it was started for the organization `name` and has this `state` parameter.
@@ -259,20 +305,16 @@ pub fn finish<'a>(
         let stored = load(state, organization)
             .await?
             .filter(|stored| stored.provider.issuer.as_ref() == Some(&flow.issuer));
-        let stored = stored.ok_or_else(|| {
-            ApiError::Conflict("the identity provider has changed; sign in again".to_owned())
-        })?;
+        let stored = stored.ok_or_else(provider_changed)?;
 
-        let claims = fetch_claims(state, &stored, flow, code).await?;
+        let client =
+            IdentityProvider { secret: stored.secret(state, organization)?, ..stored.provider.clone() };
+        let claims = fetch_claims(state, &client, flow, code).await?;
         let principal = principal_for(&stored.provider, &claims).ok_or_else(|| {
             invalid("the person's name must have 1 to 255 printable ASCII characters and no spaces")
         })?;
 
-        let groups: Vec<&str> = match claims.get(groups_claim(&stored.provider)) {
-            Some(Value::Array(groups)) => groups.iter().filter_map(Value::as_str).collect(),
-            other => other.and_then(Value::as_str).into_iter().collect(),
-        };
-        let role = stored.provider.role_for(&groups);
+        let role = stored.provider.role_for(&groups_of(&stored.provider, &claims));
         if state.db.end_tokens_above(organization, &principal, role, state.now()).await? {
             announce_revocation(state).await;
         }
@@ -298,6 +340,17 @@ pub async fn sign_out(state: &CoreState, caller: &Caller) -> Result<(), ApiError
         announce_revocation(state).await;
     }
     Ok(())
+}
+
+pub(super) fn provider_changed() -> ApiError {
+    ApiError::Conflict("the identity provider has changed; sign in again".to_owned())
+}
+
+pub(super) fn groups_of<'a>(provider: &IdentityProvider, claims: &'a TokenClaims) -> Vec<&'a str> {
+    match claims.get(groups_claim(provider)) {
+        Some(Value::Array(groups)) => groups.iter().filter_map(Value::as_str).collect(),
+        other => other.and_then(Value::as_str).into_iter().collect(),
+    }
 }
 
 fn groups_claim(provider: &IdentityProvider) -> &str {
@@ -327,13 +380,12 @@ fn invalid(reason: impl std::fmt::Display) -> ApiError {
 }
 
 /// Returns the verified claims of the ID token, completed with those of the user info endpoint.
-async fn fetch_claims(
+pub(super) async fn fetch_claims(
     state: &IdentityState,
-    stored: &StoredProvider,
+    provider: &IdentityProvider,
     flow: &SignInFlow,
     code: &str,
 ) -> Result<TokenClaims, ApiError> {
-    let provider = &stored.provider;
     let organization = flow.organization;
     let client_id = provider.client_id.clone().unwrap_or_default();
     let ca_pem = provider.ca_pem.as_deref();
@@ -350,7 +402,7 @@ async fn fetch_claims(
 
     let mut request = http::Request::post(issuer.token_endpoint.as_deref().unwrap_or_default())
         .header(CONTENT_TYPE, "application/x-www-form-urlencoded");
-    match stored.secret(state, organization)? {
+    match &provider.secret {
         Some(secret) => {
             let credentials = STANDARD.encode(format!("{}:{}", encode(&client_id), encode(secret.expose())));
             request = request.header(AUTHORIZATION, format!("Basic {credentials}"));

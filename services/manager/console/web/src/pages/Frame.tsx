@@ -6,6 +6,7 @@ import { Button, Empty, Loading } from "../ui/basics";
 import { Icon } from "../ui/icons";
 import { IsTitled, PageActions } from "../ui/layout";
 import { createSlot } from "../ui/slot";
+import { PageTitle } from "./Brand";
 import { allowedSections, locate, type PageEntry, pageUrl, type Section } from "./navigation";
 
 /** The places in the top bar that an area fills. */
@@ -96,7 +97,7 @@ export function Frame<Access>({
     instead ?? (!isAllowed ? missing : Page && url === position.page.path ? <Page key={path} path={path} /> : children);
   return (
     <div className="with-sidebar">
-      <title>{[position?.page.title, name, "Roadstead"].filter(Boolean).join(" · ")}</title>
+      <PageTitle parts={[position?.page.title, name]} />
       <MenuSlot.Fill>
         <Button
           variant="quiet"

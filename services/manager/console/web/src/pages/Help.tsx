@@ -3,13 +3,15 @@
 import { bytes } from "../kube/format";
 import { Card, CopyBlock, Note, Table } from "../ui/basics";
 import { Loaded } from "../ui/layout";
+import { BrandLinks, PageTitle } from "./Brand";
 import { CliSteps, platformName, useClients } from "./clients";
 
 export function Help() {
   return (
     <main id="content" className="medium">
-      <title>Help · Roadstead</title>
+      <PageTitle parts={["Help"]} />
       <h1>Help and downloads</h1>
+      <BrandLinks />
       <Loaded query={useClients()} label="the downloads">
         {(clients) => {
           const {

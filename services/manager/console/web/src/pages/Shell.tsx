@@ -5,14 +5,17 @@ import { useQuery } from "@tanstack/react-query";
 import { Link, Outlet, useNavigate, useParams } from "@tanstack/react-router";
 import { lazy, Suspense, useEffect, useState } from "react";
 import * as calls from "../api/calls";
+import { useBranding } from "../branding";
 import { clearLive } from "../live";
 import { organizationsQuery, queryClient } from "../router";
 import { sessionQuery, useIdentity } from "../session";
 import { Button } from "../ui/basics";
 import { Icon } from "../ui/icons";
-import { DropMenu, type MenuEntry, showErrorToast, Toasts } from "../ui/overlays";
+import { DropMenu, showErrorToast, Toasts } from "../ui/overlays";
 import { applyTheme, savedTheme, type Theme } from "../ui/theme";
+import { Brand } from "./Brand";
 import { ClusterSlot, ConnectSlot, MenuSlot } from "./Frame";
+import { Switcher } from "./Switcher";
 
 export function Shell() {
   return (
@@ -35,12 +38,13 @@ export function Shell() {
 }
 
 function TopBar() {
-  const { operator } = useIdentity();
+  const branding = useBranding();
+  const { operator, support } = useIdentity();
   return (
     <header className="top">
       <MenuSlot.Target className="top-menu" />
-      <Link to="/" className="brand" aria-label="Roadstead">
-        <Icon name="anchor" /> <span className="wide-only">Roadstead</span>
+      <Link to="/" className="brand" aria-label={branding.name}>
+        <Brand nameClass="wide-only" />
       </Link>
       <OrganizationSwitcher />
       <ClusterSlot.Target className="top-cluster" />

@@ -8,7 +8,8 @@ import { asApiError } from "../api/http";
 import { useLive } from "../live";
 import { permissionsQuery, RightsContext, rightsOf, useRights } from "../rights";
 import { useIdentity } from "../session";
-import { Button, Empty, Loading, Note, ProblemNote } from "../ui/basics";
+import { Button, Empty, Loading, Note, ProblemNote, useConnection } from "../ui/basics";
+import { useSignUpPolicy } from "./auth/linkedAccount";
 import { accountSections } from "./account/sections";
 import { adminSections } from "./admin/sections";
 import { NotFound } from "./Failed";
@@ -48,10 +49,12 @@ export function OrganizationIndex() {
 }
 
 export function NoOrganization() {
+  const signUp = useSignUpPolicy();
   return (
     <main id="content" className="narrow">
       <Empty title="You are not a member of any organization">
         <p>Ask an admin of an organization to invite your email address.</p>
+        {signUp?.enabled && <a href="/sign-up">Sign up for a new organization</a>}
       </Empty>
     </main>
   );

@@ -48,6 +48,7 @@ export const lifetimeField: FieldSpec = {
 };
 
 export const ROLES: readonly Option<Role>[] = [
+  { value: "guest", text: "Guest", hint: "Works only in what is shared with them, and creates no clusters." },
   { value: "viewer", text: "Viewer", hint: "Reads the clusters that are open to viewers." },
   { value: "developer", text: "Developer", hint: "Creates clusters, and works in those that are shared with them." },
   { value: "billing", text: "Billing", hint: "Sees the bill and the plan, but no clusters." },
@@ -68,3 +69,30 @@ export const machineTypeOptions = (types: readonly MachineType[]): Option[] =>
     value: name,
     text: `${name} (${cpu_millis / 1000} CPU, ${bytes(memory_bytes)})`,
   }));
+
+/** Returns the fields of an identity provider. `roleFields` say which roles it gives. */
+export function issuerFields(roleFields: readonly FieldSpec[]): FieldSpec[] {
+  const details: FieldSpec[] = [
+    { name: "client_id", label: "Client ID" },
+    {
+      name: "secret",
+      label: "Client secret",
+      type: "secret",
+      hint: "Leave it empty to keep it. A new issuer needs it again.",
+    },
+    ...roleFields,
+    { name: "scopes", label: "Scopes", default: "openid email profile groups" },
+    { name: "groups_claim", label: "Claim with the groups", default: "groups" },
+    caField(),
+  ];
+  return [
+    {
+      name: "issuer",
+      label: "Issuer URL",
+      placeholder: "https://id.example.com",
+      empty: "None: single sign-on is off",
+      hint: "Leave it empty to turn single sign-on off.",
+    },
+    ...details.map((field) => ({ ...field, when: ({ issuer }: { issuer?: string }) => Boolean(issuer) })),
+  ];
+}

@@ -97,6 +97,18 @@ function Input({ field, name, value, onChange }: ValueProps & { field: FieldSpec
           <Editor label={label} value={value ?? ""} onChange={(text) => onChange(text.trim() ? text : undefined)} />
         </Group>
       );
+    case "image":
+      return (
+        <>
+          <TextField
+            {...common}
+            type="file"
+            accept="image/png,image/jpeg,image/webp"
+            onChange={({ target }) => readImage(target, onChange)}
+          />
+          {value && <Button onClick={() => onChange(undefined)}>Remove {label.toLowerCase()}</Button>}
+        </>
+      );
     case "secret":
       return (
         <TextField
@@ -288,7 +300,7 @@ function Group({
   children: ReactNode;
 }) {
   const id = useId();
-  const error = useFieldError(name);
+  const error = useFieldError(name, label);
   return (
     <div className="field" role="group" aria-labelledby={id}>
       <span id={id} className="field-label">
@@ -424,4 +436,16 @@ function Objects({ field, name, value, onChange }: InputProps<"rows">) {
       )}
     </Rows>
   );
+}
+
+/** A larger image would not fit into a request. */
+const MAX_IMAGE_BYTES = 42 * 1024;
+
+function readImage(input: HTMLInputElement, onChange: (url: unknown) => void): void {
+  const file = input.files?.[0];
+  input.setCustomValidity(file && file.size > MAX_IMAGE_BYTES ? "The image is larger than 42 KiB." : "");
+  if (!file || !input.reportValidity()) return;
+  const reader = new FileReader();
+  reader.onload = () => onChange(reader.result);
+  reader.readAsDataURL(file);
 }

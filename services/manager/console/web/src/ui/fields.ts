@@ -28,8 +28,8 @@ type Common = {
 export type FieldSpec = Common &
   (
     | { type?: "text"; placeholder?: string; rules?: TextRules }
-    /** `yaml` has the YAML editor. An empty `secret` keeps the stored one. A `time` is in RFC 3339. */
-    | { type: "multiline" | "yaml" | "secret" | "time" }
+    /** `yaml` has the YAML editor. An empty `secret` keeps the stored one. A `time` is in RFC 3339. An `image` is a `data:` URL. */
+    | { type: "multiline" | "yaml" | "secret" | "time" | "image" }
     | { type: "number"; unit?: string; min?: number; max?: number; decimal?: boolean }
     /** The value is in seconds. `zero` names the value 0, if it has a meaning of its own. */
     | { type: "duration"; presets: readonly number[]; zero?: string }
@@ -48,7 +48,7 @@ export type FieldSpec = Common &
   );
 
 /** Attributes of an input that make the browser check its text. */
-export type TextRules = { type?: "email" | "url" | "time"; pattern?: string; maxLength?: number; title?: string };
+export type TextRules = { type?: "email" | "url" | "time" | "date"; pattern?: string; maxLength?: number; title?: string };
 
 const isObject = (value: unknown): value is Json =>
   typeof value === "object" && value !== null && !Array.isArray(value);
@@ -92,6 +92,8 @@ export function describeValue(field: FieldSpec, value: unknown): string[] {
     case "multiline":
     case "yaml":
       return [counted(String(value).trim().split("\n").length, "line")];
+    case "image":
+      return ["Set"];
     case "time":
       return [formatTime(String(value))];
     case "number":

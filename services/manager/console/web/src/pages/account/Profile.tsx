@@ -5,9 +5,11 @@ import { Button, Card, Definitions, Form, TextField } from "../../ui/basics";
 import { showToast } from "../../ui/overlays";
 import { useSubmit } from "../../ui/submit";
 import { MAX_PASSWORD, MIN_PASSWORD } from "../auth/Accept";
+import { useIsLinked } from "../auth/linkedAccount";
 
 export default function Profile() {
   const identity = useIdentity();
+  const isLinked = useIsLinked();
   const memberships = identity.memberships.map((one) => `${one.organization} (${one.role})`).join(", ");
   return (
     <div className="settings">
@@ -16,11 +18,14 @@ export default function Profile() {
           rows={[
             ["Name", identity.user?.name || identity.token?.principal || "–"],
             ["Email", identity.user?.email ?? "–"],
-            ["Organizations", identity.operator ? "all (operator)" : memberships || "none"],
+            [
+              "Organizations",
+              identity.operator ? "all (operator)" : identity.support ? "all (support)" : memberships || "none",
+            ],
           ]}
         />
       </Card>
-      {identity.user && <ChangePassword />}
+      {identity.user && !isLinked && <ChangePassword />}
     </div>
   );
 }

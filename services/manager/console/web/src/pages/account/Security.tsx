@@ -5,10 +5,12 @@ import { useLocation } from "@tanstack/react-router";
 import { useState } from "react";
 import { asApiError, request } from "../../api/http";
 import type { AccountSecurity, Page_SessionSummary, TotpKey, TotpRecoveryCodes } from "../../api/types";
+import { useBranding } from "../../branding";
 import { Age, Button, Card, CopyBlock, Form, Loading, ProblemNote, SecretNote, TextField } from "../../ui/basics";
 import { showToast } from "../../ui/overlays";
 import { useSubmit } from "../../ui/submit";
 import { formatTime } from "../../ui/units";
+import { openIssuer, useSignUpPolicy } from "../auth/linkedAccount";
 import { refreshResources, ResourceTable } from "../Resource";
 
 export default function Security({ path }: { path: string }) {
@@ -19,7 +21,8 @@ export default function Security({ path }: { path: string }) {
       {query.isPending && <Loading label="your account" />}
       {query.error && <ProblemNote error={asApiError(query.error)} />}
       {query.data?.email_verified === false && <Verification path={`${path}/email-verification`} />}
-      {query.data && <Totp path={`${path}/totp`} account={query.data} />}
+      {query.data && !query.data.linked && <Totp path={`${path}/totp`} account={query.data} />}
+      {query.data && <AccountLink account={query.data} />}
       <ResourceTable<Page_SessionSummary["items"][number]>
         title="Sessions"
         noun="session"
@@ -60,6 +63,40 @@ function Verification({ path }: { path: string }) {
           Your address is not verified. Until it is, a password reset also ends your second factor, API tokens and
           kubeconfigs.
         </p>
+      </Form>
+    </Card>
+  );
+}
+
+function AccountLink({ account }: { account: AccountSecurity }) {
+  const { name } = useBranding();
+  const policy = useSignUpPolicy();
+  const form = useSubmit((data) =>
+    openIssuer("/account/security", "/session/link", { password: String(data.get("password")) }),
+  );
+  if (account.linked) {
+    return (
+      <Card title="Single sign-on">
+        <p>
+          You sign in with {name}, and have no password here. An organization that requires a second factor does not
+          accept this.
+        </p>
+      </Card>
+    );
+  }
+  if (!policy?.single_sign_on) return null;
+  const submit = (
+    <Button type="submit" busy={form.busy}>
+      Switch to single sign-on
+    </Button>
+  );
+  return (
+    <Card
+      title="Single sign-on"
+      description={`Sign in with ${name} from now on. This deletes your password and ends your sessions. Only the operator can undo it.`}
+    >
+      <Form form={form} buttons={submit}>
+        <TextField label="Your password" name="password" type="password" autoComplete="current-password" required />
       </Form>
     </Card>
   );

@@ -76,8 +76,16 @@ export const adminSections: readonly Section<unknown>[] = [
       {
         path: "operators",
         title: "Operators",
-        keywords: "tokens recover account",
+        keywords: "support staff tokens recover account",
+        needs: may("list_operators"),
         Page: lazy(() => import("./Operators")),
+      },
+      {
+        path: "service",
+        title: "Branding and sign-in",
+        keywords: "logo color links identity provider sso",
+        needs: may("update_fleet_branding"),
+        Page: lazy(() => import("./Service")),
       },
     ],
   },

@@ -6,6 +6,8 @@ import { Button, Form, TextField } from "../../ui/basics";
 import { Checkbox } from "../../ui/controls";
 import { useSubmit } from "../../ui/submit";
 import { AuthLayout } from "./AuthLayout";
+import { IssuerButton } from "./IssuerButton";
+import { useIsLinked } from "./linkedAccount";
 import { SecondFactorField, secondFactor } from "./SecondFactor";
 import { clearUserData } from "./SignIn";
 
@@ -20,9 +22,10 @@ export function Accept() {
   const navigate = useNavigate();
   const [given] = useState(() => location.hash.slice(1));
   const [known, setKnown] = useState(false);
+  const isLinked = useIsLinked();
   const form = useSubmit(async (data) => {
-    const password = String(data.get("password"));
-    if (!known && password !== data.get("again")) {
+    const password = String(data.get("password") ?? "");
+    if (!isLinked && !known && password !== data.get("again")) {
       throw new ApiError(0, "Passwords do not match", "Type the same password twice.");
     }
     try {
@@ -40,8 +43,26 @@ export function Accept() {
     await clearUserData();
     await navigate({ to: "/", replace: true });
   });
+  const code = !given && (
+    <TextField label="Invitation" name="invitation" required hint="The code that your admin gave you." />
+  );
+  if (isLinked) {
+    const join = (
+      <Button variant="primary" type="submit" busy={form.busy}>
+        Join
+      </Button>
+    );
+    return (
+      <AuthLayout title="Accept your invitation">
+        <Form form={form} buttons={join}>
+          {code}
+        </Form>
+      </AuthLayout>
+    );
+  }
   return (
     <AuthLayout title="Accept your invitation">
+      <IssuerButton returnTo={`/accept#${given}`} />
       <p>{known ? "Enter your password to continue." : "Enter your name and choose a password."}</p>
       <Form
         form={form}
@@ -51,10 +72,8 @@ export function Accept() {
           </Button>
         }
       >
-        {!given && (
-          <TextField label="Invitation" name="invitation" required hint="The code that your admin gave you." />
-        )}
-        <Checkbox label="I already have a Roadstead account" checked={known} onChange={setKnown} />
+        {code}
+        <Checkbox label="I already have an account" checked={known} onChange={setKnown} />
         {known ? (
           <TextField label="Password" name="password" type="password" autoComplete="current-password" required />
         ) : (

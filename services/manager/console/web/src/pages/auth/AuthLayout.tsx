@@ -1,16 +1,18 @@
 import type { ReactNode } from "react";
-import { Icon } from "../../ui/icons";
+import { Brand, BrandLinks, PageTitle } from "../Brand";
 
 /** Layout of the pages shown before signing in. */
 export function AuthLayout({ title, children }: { title: string; children: ReactNode }) {
   return (
     <main className="auth-layout">
+      <PageTitle parts={[title]} />
       <div className="auth-layout-card">
         <p className="brand">
-          <Icon name="anchor" /> Roadstead
+          <Brand />
         </p>
         <h1>{title}</h1>
         {children}
+        <BrandLinks />
       </div>
     </main>
   );

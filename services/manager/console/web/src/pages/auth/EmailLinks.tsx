@@ -9,6 +9,8 @@ import { Button, Form, Note, TextField } from "../../ui/basics";
 import { useSubmit } from "../../ui/submit";
 import { MAX_PASSWORD, MIN_PASSWORD } from "./Accept";
 import { AuthLayout } from "./AuthLayout";
+import { IssuerButton } from "./IssuerButton";
+import { useIsLinked } from "./linkedAccount";
 import { SecondFactorField, secondFactor } from "./SecondFactor";
 import { clearUserData } from "./SignIn";
 
@@ -17,11 +19,19 @@ const useCode = () => useLocation().hash;
 
 export function SignUp() {
   const code = useCode();
+  const isLinked = useIsLinked();
   return (
     <AuthLayout title="Sign up">
+      {code && !isLinked && <IssuerButton returnTo={`/sign-up#${code}`} />}
       {code ? (
-        <UseLink path="/sign-ups/confirm" code={code} submit="Create organization" names={["organization", "name"]}>
-          <p>If your address already has an account, enter its password.</p>
+        <UseLink
+          path="/sign-ups/confirm"
+          code={code}
+          submit="Create organization"
+          names={["organization", "name"]}
+          isLinked={isLinked}
+        >
+          {!isLinked && <p>If your address already has an account, enter its password.</p>}
           <TextField
             label="Organization"
             name="organization"
@@ -30,7 +40,7 @@ export function SignUp() {
             autoFocus
             hint="Lowercase letters, digits and hyphens."
           />
-          <TextField label="Your name" name="name" autoComplete="name" required maxLength={100} />
+          {!isLinked && <TextField label="Your name" name="name" autoComplete="name" required maxLength={100} />}
         </UseLink>
       ) : (
         <RequestLink path="/sign-ups" sent="We have sent you a link. It works for one hour." />
@@ -89,17 +99,24 @@ function RequestLink({ path, sent }: { path: string; sent: string }) {
   );
 }
 
-/** `names` lists the fields among `children`. */
-type UseLinkProps = { path: string; code: string; submit: string; names: readonly string[]; children: ReactNode };
+/** `names` lists the fields among `children`. With `isLinked`, the session takes the place of a password. */
+type UseLinkProps = {
+  path: string;
+  code: string;
+  submit: string;
+  names: readonly string[];
+  isLinked?: boolean;
+  children: ReactNode;
+};
 
-function UseLink({ path, code, submit, names, children }: UseLinkProps) {
+function UseLink({ path, code, submit, names, isLinked, children }: UseLinkProps) {
   const navigate = useNavigate();
   const [pending, setPending] = useState<PendingSignUp>();
   const form = useSubmit(async (data) => {
-    const password = String(data.get("password"));
-    if (password !== data.get("again"))
+    const password = String(data.get("password") ?? "");
+    if (!isLinked && password !== data.get("again"))
       throw new ApiError(0, "Passwords do not match", "Type the same password twice.");
-    const fields = Object.fromEntries(names.map((name) => [name, String(data.get(name)).trim()]));
+    const fields = Object.fromEntries(names.map((name) => [name, String(data.get(name) ?? "").trim()]));
     const response = await request<Session | PendingSignUp>(path, {
       method: "POST",
       body: { ...fields, ...secondFactor(data), code, password },
@@ -126,18 +143,22 @@ function UseLink({ path, code, submit, names, children }: UseLinkProps) {
       }
     >
       {children}
-      <TextField
-        label="Password"
-        name="password"
-        type="password"
-        autoComplete="new-password"
-        required
-        minLength={MIN_PASSWORD}
-        maxLength={MAX_PASSWORD}
-        hint={`${MIN_PASSWORD} to ${MAX_PASSWORD} characters.`}
-      />
-      <TextField label="Confirm password" name="again" type="password" autoComplete="new-password" required />
-      <SecondFactorField error={form.error} />
+      {!isLinked && (
+        <>
+          <TextField
+            label="Password"
+            name="password"
+            type="password"
+            autoComplete="new-password"
+            required
+            minLength={MIN_PASSWORD}
+            maxLength={MAX_PASSWORD}
+            hint={`${MIN_PASSWORD} to ${MAX_PASSWORD} characters.`}
+          />
+          <TextField label="Confirm password" name="again" type="password" autoComplete="new-password" required />
+          <SecondFactorField error={form.error} />
+        </>
+      )}
     </Form>
   );
 }

@@ -1,27 +1,27 @@
-import { useQuery } from "@tanstack/react-query";
 import { Link, useNavigate, useSearch } from "@tanstack/react-router";
 import * as calls from "../../api/calls";
-import { ApiError, request } from "../../api/http";
-import type { SignUpPolicy } from "../../api/types";
+import { ApiError } from "../../api/http";
 import { useEffect } from "react";
 import { queryClient, signedInPages } from "../../router";
 import { clearLive } from "../../live";
 import { Button, Form, TextField } from "../../ui/basics";
 import { useSubmit } from "../../ui/submit";
 import { AuthLayout } from "./AuthLayout";
-import { needsSecondFactor, SecondFactorField, secondFactor } from "./SecondFactor";
+import { IssuerButton } from "./IssuerButton";
+import { useSignUpPolicy } from "./linkedAccount";
+import { SecondFactorField, secondFactor } from "./SecondFactor";
 
 export function SignIn() {
   const { to } = useSearch({ from: "/sign-in" });
   const navigate = useNavigate();
   // Preload the next pages while the user types their password.
   useEffect(() => void signedInPages(), []);
-  const signUp = useQuery({ queryKey: ["sign-up"], queryFn: () => request<SignUpPolicy>("/sign-ups") });
+  const signUp = useSignUpPolicy();
   const form = useSubmit(async (data) => {
     try {
       await calls.signIn(String(data.get("email")).trim(), String(data.get("password")), secondFactor(data));
     } catch (thrown) {
-      if (thrown instanceof ApiError && thrown.status === 401 && !needsSecondFactor(thrown)) {
+      if (thrown instanceof ApiError && thrown.type === "wrong-credentials") {
         throw new ApiError(401, "Sign-in failed", "Incorrect email address or password.");
       }
       throw thrown;
@@ -31,6 +31,7 @@ export function SignIn() {
   });
   return (
     <AuthLayout title="Sign in">
+      <IssuerButton returnTo={to} />
       <Form
         form={form}
         buttons={
@@ -52,7 +53,7 @@ export function SignIn() {
       <p>
         <Link to="/accept">Enter an invitation code</Link>
       </p>
-      {signUp.data?.enabled && (
+      {signUp?.enabled && (
         <p>
           <Link to="/sign-up">Sign up for a new organization</Link>
         </p>

@@ -2,6 +2,7 @@
 
 import { useQuery } from "@tanstack/react-query";
 import { asApiError, request } from "../../api/http";
+import { useBranding } from "../../branding";
 import { sessionQuery } from "../../session";
 import { Button, Form, Loading, Note, ProblemNote, TextField } from "../../ui/basics";
 import { useSubmit } from "../../ui/submit";
@@ -26,6 +27,7 @@ function OrganizationForm({ query }: { query: string }) {
 
 /** Any tenant can link here and chooses its own issuer, so the person sees where they are going, and must click. */
 function Confirmation({ organization }: { organization: string }) {
+  const { name } = useBranding();
   const session = useQuery(sessionQuery);
   const flow = useQuery({
     queryKey: ["single-sign-on", location.search],
@@ -46,10 +48,10 @@ function Confirmation({ organization }: { organization: string }) {
     <>
       <p>
         The organization <strong>{organization}</strong> signs its people in at{" "}
-        <strong style={{ overflowWrap: "anywhere" }}>{host}</strong>. That site is not part of Roadstead.
+        <strong style={{ overflowWrap: "anywhere" }}>{host}</strong>. That site is not part of {name}.
       </p>
       <Note>
-        Continue only if you belong to {organization} and know the site. Never enter your Roadstead password there.
+        Continue only if you belong to {organization} and know the site. Never enter your {name} password there.
       </Note>
       {isForCli && <Note>This signs in the command line on this machine.</Note>}
       {!isForCli && signedIn && <Note>This replaces your session as {signedIn}.</Note>}
@@ -115,7 +117,7 @@ export function CliSignIn() {
         <>
           <OrganizationForm query={query} />
           <p className="hint">
-            <a href={`/sign-in?to=${encodeURIComponent(`/cli-sign-in${query}`)}`}>Use a password instead</a>
+            <a href={`/sign-in?to=${encodeURIComponent(`/cli-sign-in${query}`)}`}>Sign in to your account instead</a>
           </p>
         </>
       )}

@@ -1,20 +1,11 @@
 /** An organization's single sign-on. */
 
-import type { IdentityProvider } from "../../api/types";
 import { useRights } from "../../rights";
 import { Card, CopyBlock } from "../../ui/basics";
-import type { FieldSpec } from "../../ui/fields";
-import { caField, ROLES } from "../commonFields";
+import { issuerFields, ROLES } from "../commonFields";
 import { ResourceCard } from "../Resource";
 
-const providerFields: readonly FieldSpec[] = [
-  { name: "client_id", label: "Client ID" },
-  {
-    name: "secret",
-    label: "Client secret",
-    type: "secret",
-    hint: "Leave it empty to keep it. A new issuer needs it again.",
-  },
+const fields = issuerFields([
   {
     name: "group_roles",
     label: "Roles of groups",
@@ -32,22 +23,8 @@ const providerFields: readonly FieldSpec[] = [
     options: ROLES,
     empty: "None: they cannot sign in",
   },
-  { name: "scopes", label: "Scopes", default: "openid email profile groups" },
   { name: "username_claim", label: "Claim with the name", default: "email" },
-  { name: "groups_claim", label: "Claim with the groups", default: "groups" },
-  caField(),
-];
-
-const fields: readonly FieldSpec[] = [
-  {
-    name: "issuer",
-    label: "Issuer URL",
-    placeholder: "https://id.example.com",
-    empty: "None: single sign-on is off",
-    hint: "Leave it empty to turn single sign-on off.",
-  },
-  ...providerFields.map((field) => ({ ...field, when: ({ issuer }: IdentityProvider) => Boolean(issuer) })),
-];
+]);
 
 export default function IdentityProviderPage({ path }: { path: string }) {
   const { org, can } = useRights();

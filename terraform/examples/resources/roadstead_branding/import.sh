@@ -1,0 +1,1 @@
+terraform import roadstead_branding.this fleet

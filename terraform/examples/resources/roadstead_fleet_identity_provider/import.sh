@@ -1,0 +1,1 @@
+terraform import roadstead_fleet_identity_provider.this fleet
