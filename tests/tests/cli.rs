@@ -569,7 +569,8 @@ fn default_cluster(fleet: &TestFleet) -> Result<()> {
     admin("context update --cluster store --org acme")?;
     let refused = refusal("cluster settings update --set time_to_live_seconds=3600 --yes")?;
     ensure!(refused.contains("does not use the default cluster"), "{refused}");
-    let refused = refusal("cluster settings update --cluster store --org acme --ttl 1h")?;
+    ann.run("cluster settings update --ttl 1h")?.fails(2, "required")?;
+    let refused = refusal("cluster settings update store --org acme --ttl 1h")?;
     ensure!(refused.contains("will be deleted on") && refused.contains("pass --yes"), "{refused}");
     let impact: Value = serde_json::from_str(&admin(
         "cluster settings update --cluster store --org acme --ttl 1h --dry-run -o json",

@@ -50,6 +50,14 @@ pub enum ClusterCommand {
         #[command(flatten)]
         output_args: OutputArgs,
     },
+    /// List the times in the last 90 days when a cluster was unavailable
+    #[command(after_help = examples(&["roadstead cluster incidents shop"]))]
+    Incidents {
+        #[command(flatten)]
+        target: ClusterOperand<Reads>,
+        #[command(flatten)]
+        output_args: OutputArgs,
+    },
     /// Change a cluster's name, labels, replicas or protection
     ///
     /// This also changes its isolation and its network components. The cluster keeps serving, and existing kubeconfigs
@@ -338,7 +346,7 @@ pub enum JoinTokenCommand {
     #[command(after_help = examples(&["roadstead cluster join-token list --cluster prod"]))]
     List {
         #[command(flatten)]
-        target: ClusterArgs<Reads>,
+        target: ClusterOperand<Reads>,
         #[command(flatten)]
         output_args: OutputArgs,
     },

@@ -8,13 +8,16 @@
 use std::marker::PhantomData;
 use std::ops::Deref;
 
-use clap::{Arg, ArgMatches, Args, Command, FromArgMatches, value_parser};
+use clap::{Arg, ArgGroup, ArgMatches, Args, Command, FromArgMatches, value_parser};
 use fleet_model::ClusterRef;
 
 use super::OrgArgs;
 
 const OPTION: &str = "cluster";
 const OPERAND: &str = "cluster_operand";
+
+/// The group of both ways to name a [`ClusterOperand`], for an option that requires a name.
+pub(super) const NAMED_CLUSTER: &str = "named_cluster";
 
 /// How a command treats the default cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -65,7 +68,7 @@ pub struct ClusterSelection {
 #[derive(Debug)]
 pub struct ClusterArgs<E, const HAS_OPERAND: bool = false>(ClusterSelection, PhantomData<E>);
 
-/// Like [`ClusterArgs`], for a command of the form `cluster VERB NAME`.
+/// Like [`ClusterArgs`], for a command below `cluster` that has no other operand.
 pub type ClusterOperand<E> = ClusterArgs<E, true>;
 
 impl<E, const HAS_OPERAND: bool> Deref for ClusterArgs<E, HAS_OPERAND> {
@@ -113,7 +116,10 @@ fn add_arguments(command: Command, default_use: DefaultUse, has_operand: bool) -
     let command = if has_operand {
         // clap does not require an argument whose conflicting argument is present.
         let operand = cluster(OPERAND).required(is_required).conflicts_with(OPTION);
-        command.arg(operand).arg(option.help("The same as the argument CLUSTER"))
+        command
+            .arg(operand)
+            .arg(option.help("The same as the argument CLUSTER"))
+            .group(ArgGroup::new(NAMED_CLUSTER).args([OPERAND, OPTION]))
     } else {
         command.arg(option.required(is_required))
     };

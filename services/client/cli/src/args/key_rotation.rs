@@ -2,7 +2,7 @@
 
 use clap::{Args, Subcommand, ValueEnum};
 
-use super::{ClusterArgs, ClusterEffect, Destroys, OutputArgs, Reads, WaitArgs, examples};
+use super::{ClusterEffect, ClusterOperand, Destroys, OutputArgs, Reads, WaitArgs, examples};
 
 #[derive(Debug, Subcommand)]
 pub enum ClusterRotationCommand {
@@ -43,7 +43,7 @@ pub enum ClusterRotationCommand {
 #[derive(Debug, Args)]
 pub struct RotationArgs<E: ClusterEffect> {
     #[command(flatten)]
-    pub cluster_args: ClusterArgs<E>,
+    pub cluster_args: ClusterOperand<E>,
     #[command(flatten)]
     pub output_args: OutputArgs,
 }

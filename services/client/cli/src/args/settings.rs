@@ -6,15 +6,16 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use serde_json::Value;
 
-use super::{Changes, ClusterArgs, ConfirmArgs, OutputArgs, Reads, examples, parse_duration};
+use super::cluster_selection::NAMED_CLUSTER;
+use super::{Changes, ClusterOperand, ConfirmArgs, OutputArgs, Reads, examples, parse_duration};
 
 #[derive(Debug, Subcommand)]
 pub enum ClusterSettingsCommand {
     /// Show a cluster's settings, with the defaults of those that are not set
-    #[command(after_help = examples(&["roadstead cluster settings get --cluster prod"]))]
+    #[command(after_help = examples(&["roadstead cluster settings get prod"]))]
     Get {
         #[command(flatten)]
-        target: ClusterArgs<Reads>,
+        target: ClusterOperand<Reads>,
         #[command(flatten)]
         output_args: OutputArgs,
     },
@@ -26,11 +27,11 @@ pub enum ClusterSettingsCommand {
     ]))]
     Update {
         #[command(flatten)]
-        target: ClusterArgs<Changes>,
+        target: ClusterOperand<Changes>,
         #[command(flatten)]
         changes: SettingsPatchArgs,
         /// Time to live: delete the cluster this long after its creation, such as 8h or 7d. The cluster must be named
-        #[arg(long, value_parser = parse_duration, value_name = "TIME", requires = "cluster")]
+        #[arg(long, value_parser = parse_duration, value_name = "TIME", requires = NAMED_CLUSTER)]
         ttl: Option<Duration>,
         /// Remove the time to live
         #[arg(long, conflicts_with = "ttl")]
