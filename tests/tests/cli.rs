@@ -718,6 +718,11 @@ fn user_errors_are_reported(fleet: &TestFleet) -> Result<()> {
         }
     }
 
+    let operator = operator(fleet)?;
+    operator.run("fleet org create plain")?.ok()?;
+    operator.run("cluster create lonely --nodes 1 --org plain")?.fails(1, "no cluster was created")?;
+    operator.run("cluster settings get lonely --org plain")?.fails(3, "no such cluster")?;
+
     output_errors_are_handled(&ann)?;
     invalid_ca_files(fleet)?;
     tables_fit_only_a_terminal(&ann)?;

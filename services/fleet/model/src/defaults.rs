@@ -14,6 +14,9 @@ pub struct Defaults {
     pub node_pool: NodePoolConfig,
     /// The cloud providers that the organization may use.
     pub providers: Vec<ProviderChoice>,
+    /// Set if the organization may have no machines at all. It says why.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub machines_refusal: Option<String>,
 }
 
 /// A cloud provider that an organization may use.

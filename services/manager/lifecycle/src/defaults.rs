@@ -5,13 +5,15 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use base_ids::{CellId, OrgId};
+use base_ids::CellId;
 use fleet_model::admission::{EventLimit, EventLimitScope, PodSecurityDefaults, PodSecurityLevel};
 use fleet_model::audit_policy::{AuditSettings, DEFAULT_AUDIT_POLICY};
 use fleet_model::cluster_upgrade::MaintenanceWindow;
 use fleet_model::defaults::{Defaults, ProviderChoice};
 use fleet_model::node_encryption::NodeEncryption;
-use fleet_model::{AutoscalingConfig, CapacityType, ControlPlaneSettings, NodePoolConfig, NodeSettings};
+use fleet_model::{
+    AutoscalingConfig, CapacityType, ControlPlaneSettings, NodePoolConfig, NodeSettings, Organization,
+};
 use fleet_rpc::ActivityDefaults;
 use futures::future::{BoxFuture, join_all};
 use manager_core::problem::ApiError;
@@ -40,17 +42,33 @@ impl CellActivityDefaults {
 }
 
 /// Returns the defaults for an organization. Those of the cells come from one that could host its next cluster.
-pub fn of_organization(
-    state: &LifecycleState,
-    organization: OrgId,
-) -> BoxFuture<'_, Result<Defaults, ApiError>> {
+pub fn of_organization<'a>(
+    state: &'a LifecycleState,
+    organization: &'a Organization,
+) -> BoxFuture<'a, Result<Defaults, ApiError>> {
     Box::pin(async move {
+        let Organization { id: organization, name: organization_name, .. } = organization;
+        let organization = *organization;
         let shard = state.db.organization_shard(organization).await?.shard;
         let cell = any_shared_cell(state, &state.db.cells().await?, &shard, &[]).map(|cell| cell.id);
         let activity = cell.and_then(|cell| state.activity_defaults.0.read().get(&cell).copied());
 
         let denied = access::denied_providers(state, organization).await?;
         let offered = cell.map(|cell| state.providers.names(cell)).unwrap_or_default();
+        let is_refused = |name: &String| {
+            let check =
+                |cell| state.providers.check_machines_allowed(cell, Some(name), organization_name.as_str());
+            denied.contains(name) || cell.is_some_and(|cell| check(cell).is_err())
+        };
+        let limits = state.db.plan_limits(&state.db.subscription(organization).await?).await?;
+        let machines_refusal = if limits.machines == Some(0) || limits.vcpus == Some(0) {
+            Some("the organization's plan allows no machines".to_owned())
+        } else if !offered.is_empty() && offered.iter().all(is_refused) {
+            Some("the operator has not enabled machines for this organization".to_owned())
+        } else {
+            None
+        };
+
         let allowed = offered.into_iter().enumerate().filter(|(_, name)| !denied.contains(name));
         let choices = allowed.map(|(index, name)| async move {
             let description = pool_check::describe(state, organization, &name).await?;
@@ -59,7 +77,12 @@ pub fn of_organization(
         });
         let providers = join_all(choices.collect::<Vec<_>>()).await.into_iter().collect::<Result<_, _>>()?;
 
-        Ok(Defaults { settings: settings(state, activity), node_pool: node_pool(), providers })
+        Ok(Defaults {
+            settings: settings(state, activity),
+            node_pool: node_pool(),
+            providers,
+            machines_refusal,
+        })
     })
 }
 

@@ -9,7 +9,7 @@ use super::cluster_status::describe_expiry;
 use super::{FleetSession, addons, kubeconfig, pools, settings, wait};
 use crate::args::{ConnectionArgs, CreateClusterArgs};
 use crate::exit::CliError;
-use crate::output::print_result;
+use crate::output::{print_result, sanitize};
 
 /// The name of the node pool that `--nodes` creates.
 pub(super) const FIRST_POOL: &str = "workers";
@@ -47,7 +47,15 @@ pub(super) async fn run(
         },
     };
 
-    // No cluster is created for a misspelled name.
+    // No cluster is created for a misspelled name, or for nodes that it cannot get.
+    if args.nodes.is_some_and(|size| size > 0)
+        && let Some(reason) = client.defaults(&org).await?.machines_refusal
+    {
+        bail!(
+            "{}, so no cluster was created; omit --nodes and join your own machines, or ask the operator",
+            sanitize(&reason)
+        );
+    }
     addons::check_names(client, &args.addons).await?;
     if let Some(machine_type) = &args.machine_type {
         check_machine_type(client, machine_type).await?;

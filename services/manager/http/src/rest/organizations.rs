@@ -113,5 +113,5 @@ pub(super) async fn defaults(
     state: State<Arc<LifecycleState>>,
     ctx: OrganizationContext,
 ) -> ApiResult<Json<Defaults>> {
-    manager_lifecycle::defaults::of_organization(&state, ctx.organization.id).await.map(Json)
+    manager_lifecycle::defaults::of_organization(&state, &ctx.organization).await.map(Json)
 }
