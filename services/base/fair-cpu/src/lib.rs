@@ -41,7 +41,8 @@ pub use job::{JobError, pace, without_permit};
 pub use limit::{is_poll_overdue, work_limit, yield_if_overdue};
 pub use multiplex::{TaskMultiplexer, after_batch, batch_each_poll, end_stage};
 pub use watchdog::{
-    LongRunningWork, RunningWork, WATCHDOG_INTERVAL, describe, inspect_threads, work_on_thread,
+    LongRunningWork, RunningWork, WATCHDOG_INTERVAL, current_cluster, describe, inspect_threads,
+    work_on_thread,
 };
 use watchdog::{SlicePermit, TimeSlice, with_slice};
 

@@ -134,6 +134,12 @@ fn replace_activity(activity: Option<Arc<str>>) -> Option<Arc<str>> {
     with_slice(|slice| std::mem::replace(&mut slice.as_mut()?.activity, activity))
 }
 
+/// Returns the cluster whose poll or job this thread is running.
+pub fn current_cluster() -> Option<ClusterId> {
+    // A destructor may call this while its thread ends.
+    THIS_THREAD.try_with(|thread| thread.slice.lock().as_ref()?.share.account.cluster).ok()?
+}
+
 /// Returns the work of the thread with this kernel ID, or `None` if it runs no cluster's work. It does not allocate,
 /// and does not wait long for a lock that the thread may hold forever.
 pub fn work_on_thread(thread_id: i32) -> Option<RunningWork> {

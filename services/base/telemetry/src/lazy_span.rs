@@ -1,7 +1,7 @@
 //! Spans that are created only when a log line needs them. Start at [`LazySpan`].
 //!
-//! Creating a span formats its fields, but almost no request writes a log line. Without a trace exporter, nothing
-//! else reads the span. A get takes 19 % less CPU time if its span is never created.
+//! Creating a span formats its fields, but almost no request writes a log line, and nothing else reads the
+//! span. A get takes 19 % less CPU time if its span is never created.
 
 use std::cell::RefCell;
 use std::future::poll_fn;
@@ -9,12 +9,14 @@ use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
+use base_ids::{ClusterId, OrgId};
+use tracing::field::display;
 use tracing::span::EnteredSpan;
 use tracing::{Event, Span, Subscriber};
 use tracing_subscriber::Layer;
 use tracing_subscriber::layer::Context;
 
-/// True if the global subscriber has an [`EnterLazySpan`] layer and needs spans only for its log lines.
+/// True if the global subscriber has an [`EnterLazySpan`] layer, and its filter does not select by span.
 static MAY_DEFER: AtomicBool = AtomicBool::new(false);
 
 /// A span, and its guard once it has been entered.
@@ -29,21 +31,39 @@ pub(crate) fn allow_deferral() {
     MAY_DEFER.store(true, Ordering::Relaxed);
 }
 
-/// A span that is created on first use. It is created at once if traces are exported, if the log filter selects by
-/// span, or if [`crate::init`] has not run. Inside another lazy span, both are created, so that it has a parent.
+/// A span that is created on first use. It is created at once if the log filter selects by span, or if
+/// [`crate::init`] has not run. Inside another lazy span, both are created, so that it has a parent.
 #[derive(Clone)]
 pub struct LazySpan(Arc<SpanCell<dyn Fn() -> Span + Send + Sync>>);
 
 struct SpanCell<F: ?Sized> {
     span: OnceLock<Span>,
+    /// The IDs that became known after the start. They wait here until the span is created.
+    organization: OnceLock<OrgId>,
+    cluster: OnceLock<ClusterId>,
     create: F,
 }
 
 impl LazySpan {
-    /// `create` is called at most once, and must not log.
+    /// `create` is called at most once, and must not log. The span's target must be [`crate::SPAN_TARGET`].
     pub fn new(create: impl Fn() -> Span + Send + Sync + 'static) -> LazySpan {
-        let lazy = LazySpan(Arc::new(SpanCell { span: OnceLock::new(), create }));
-        if enter_current() || !MAY_DEFER.load(Ordering::Relaxed) {
+        let lazy = LazySpan::detached(create);
+        if enter_current() {
+            lazy.force();
+        }
+        lazy
+    }
+
+    /// Like [`LazySpan::new`], for a task that does not belong to the caller's span.
+    pub(crate) fn detached(create: impl Fn() -> Span + Send + Sync + 'static) -> LazySpan {
+        let cell = SpanCell {
+            span: OnceLock::new(),
+            organization: OnceLock::new(),
+            cluster: OnceLock::new(),
+            create,
+        };
+        let lazy = LazySpan(Arc::new(cell));
+        if !MAY_DEFER.load(Ordering::Relaxed) {
             lazy.force();
         }
         lazy
@@ -56,28 +76,65 @@ impl LazySpan {
 
     /// Returns the span, and creates it if necessary.
     pub fn force(&self) -> &Span {
-        self.0.span.get_or_init(&self.0.create)
+        self.0.span.get_or_init(|| {
+            let span = (self.0.create)();
+            if let Some(organization) = self.0.organization.get() {
+                span.record("organization", display(organization));
+            }
+            if let Some(cluster) = self.0.cluster.get() {
+                span.record("cluster", display(cluster));
+            }
+            span
+        })
+    }
+
+    /// Fills the span's empty field `cluster`. Returns false if that was done before.
+    pub(crate) fn record_cluster(&self, cluster: ClusterId) -> bool {
+        let is_first = self.0.cluster.set(cluster).is_ok();
+        if let Some(span) = self.get().filter(|_| is_first) {
+            span.record("cluster", display(cluster));
+        }
+        is_first
+    }
+
+    /// Like [`LazySpan::record_cluster`], for the field `organization`.
+    pub(crate) fn record_organization(&self, organization: OrgId) -> bool {
+        let is_first = self.0.organization.set(organization).is_ok();
+        if let Some(span) = self.get().filter(|_| is_first) {
+            span.record("organization", display(organization));
+        }
+        is_first
     }
 
     /// Runs `work`, so that its log lines belong to this span. Inside it, use [`current_span`] instead of
     /// `Span::current`.
     pub async fn instrument<F: Future + ?Sized>(&self, mut work: Pin<&mut F>) -> F::Output {
-        /// Exits the span and restores the outer one, also after a panic.
-        struct RestoreGuard(Option<ActiveSpan>);
-
-        impl Drop for RestoreGuard {
-            fn drop(&mut self) {
-                drop(CURRENT.replace(self.0.take()));
-            }
-        }
-
         poll_fn(|context| {
-            let entered = self.get().map(|span| span.clone().entered());
-            let _guard = RestoreGuard(CURRENT.replace(Some((self.clone(), entered))));
+            let _guard = self.make_current();
             work.as_mut().poll(context)
         })
         .await
     }
+
+    #[inline]
+    pub(crate) fn make_current(&self) -> RestoreGuard {
+        let entered = self.get().map(|span| span.clone().entered());
+        RestoreGuard(CURRENT.replace(Some((self.clone(), entered))))
+    }
+}
+
+/// Exits the current [`LazySpan`] and restores the outer one, also after a panic.
+pub(crate) struct RestoreGuard(Option<ActiveSpan>);
+
+impl Drop for RestoreGuard {
+    fn drop(&mut self) {
+        drop(CURRENT.replace(self.0.take()));
+    }
+}
+
+/// Returns the current [`LazySpan`], without creating its span.
+pub(crate) fn current() -> Option<LazySpan> {
+    CURRENT.with_borrow(|current| current.as_ref().map(|(lazy, _)| lazy.clone()))
 }
 
 /// Returns the current span, which may be a [`LazySpan`].
@@ -106,7 +163,13 @@ impl<S: Subscriber> Layer<S> for EnterLazySpan {
         enter_current();
         true
     }
+
+    /// This runs last, after the line has been written.
+    fn on_event(&self, _: &Event<'_>, _: Context<'_, S>) {
+        crate::scope::exit_line_span();
+    }
 }
+
 #[cfg(test)]
 mod tests {
     use std::io::{BufRead, BufReader};
@@ -128,7 +191,7 @@ mod tests {
         let (subscriber, _guard) = crate::subscriber(&options, Arc::new(writer)).unwrap();
         subscriber.init();
         let request = |id: &'static str| LazySpan::new(move || tracing::info_span!("request", id));
-        assert!(request("early").get().is_some(), "an exporter may need the span");
+        assert!(request("early").get().is_some(), "the filter may need the span");
 
         allow_deferral();
         let quiet = request("quiet");

@@ -1,20 +1,27 @@
 //! Logging to standard error, and optional trace export to an OpenTelemetry collector.
 //!
-//! `main` calls [`init`] once. Spans carry `tenant` and `request_id`. A tenant is always identified by its
-//! ID, never by a user-chosen name (`docs/architecture.md`). The `trace` module links a request's span to its
-//! caller's trace, and `rate_limit` limits each tenant's log output.
+//! `main` calls [`init`] once. Log lines get the fields `cluster`, `organization` and `request_id` from their spans
+//! (`scope`), and `rate_limit` limits the output of each cluster. The fields hold IDs, never user-chosen names. Traces
+//! have spans of their own ([`TraceSpan`]), so that neither the log's filter nor its text reaches the collector.
 //!
 //! Not here: metrics. `base-admin` serves those of a process, and `tenant-apiserver` those of a cluster.
 
 mod export;
+mod grpc;
 mod lazy_span;
 mod rate_limit;
+mod scope;
 mod trace;
 
+pub use grpc::{TracedChannel, TracedServer, TracedServerLayer};
 pub use lazy_span::{LazySpan, current_span};
 use opentelemetry::trace::TracerProvider as _;
 use opentelemetry_sdk::trace::SdkTracerProvider;
-pub use trace::{CallerTrust, continue_trace, record_response};
+pub use scope::{
+    ScopedFuture, in_cluster, in_organization, in_trace, inherit, record_cluster, record_organization,
+    set_cluster_source,
+};
+pub use trace::{TraceParent, TraceSpan, is_tracing};
 use tracing::Subscriber;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
@@ -23,6 +30,9 @@ use tracing_subscriber::{EnvFilter, Layer};
 /// The log filter without `ROADSTEAD_LOG`. openraft logs the start and stop of every group, and every message to an
 /// unreachable cell. object_store logs every retry of every request. Our own code logs each such outage once.
 pub const DEFAULT_FILTER: &str = "info,openraft=error,object_store=warn";
+
+/// The target of the spans that carry IDs. It is always enabled, so that a warning has them under any filter.
+pub const SPAN_TARGET: &str = "base_telemetry::span";
 
 #[derive(Debug, thiserror::Error)]
 pub enum TelemetryError {
@@ -92,14 +102,14 @@ pub fn init(options: &TelemetryOptions) -> Result<TelemetryGuard, TelemetryError
     let (subscriber, guard) = subscriber(options, std::io::stderr)?;
     subscriber.try_init().map_err(TelemetryError::AlreadyInitialized)?;
     // A directive such as `[request{verb=get}]=debug` needs the span before it can enable a line.
-    if options.otlp_endpoint.is_none() && !options.filter.contains('[') {
+    if !options.filter.contains('[') {
         lazy_span::allow_deferral();
     }
     Ok(guard)
 }
 
 /// Builds the subscriber that [`init`] installs, with the log written to `log`. Tests use this because they
-/// share a process.
+/// share a process. The first exporter of a process receives all of its traces.
 pub fn subscriber<W>(
     options: &TelemetryOptions,
     log: W,
@@ -113,6 +123,7 @@ where
         Ok(directive) if !options.filter.contains("opentelemetry") => filter.add_directive(directive),
         _ => filter,
     };
+    let filter = filter.add_directive(format!("{SPAN_TARGET}=info").parse().map_err(TelemetryError::Filter)?);
 
     let use_color = std::io::IsTerminal::is_terminal(&std::io::stderr());
     let log_layer = tracing_subscriber::fmt::layer().with_writer(log);
@@ -124,15 +135,14 @@ where
         .as_deref()
         .map(|url| export::tracer_provider(&options.service, url))
         .transpose()?;
-    let trace_layer = provider
-        .as_ref()
-        .map(|provider| tracing_opentelemetry::layer().with_tracer(provider.tracer("roadstead")));
+    if let Some(provider) = &provider {
+        trace::TRACER.get_or_init(|| provider.tracer("roadstead"));
+    }
 
     Ok((
         tracing_subscriber::registry()
             .with(filter)
             .with(rate_limit::LogRateLimit::default())
-            .with(trace_layer)
             .with(log_layer)
             .with(lazy_span::EnterLazySpan),
         TelemetryGuard { provider },

@@ -1,8 +1,9 @@
-//! Limits log output per tenant, so that one cluster or client cannot flood the log or fill the disk.
+//! Limits log output per cluster, so that no cluster or client can flood the log or silence the lines of another.
 //!
-//! A line belongs to the `tenant` field of its event or of an enclosing span. A line without one, such as a failed
-//! request of an anonymous client, is counted by its place in the source code. Each level has its own budget, so
-//! routine lines cannot hide an error. Debug and trace lines are not limited, because the operator asked for them.
+//! A line is counted for the `cluster` field of its event or of an enclosing span, or else for the `organization`
+//! field. A line without either, such as a failed request of an anonymous client, is counted by its place in the source
+//! code. Each level has its own budget, so routine lines cannot hide an error. Debug and trace lines are not limited,
+//! because the operator asked for them.
 
 use std::collections::HashMap;
 use std::fmt::{self, Write};
@@ -10,15 +11,23 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use tracing::field::{Field, Visit};
-use tracing::span::{Attributes, Id};
+use tracing::span::{Attributes, Id, Record};
 use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::Layer;
 use tracing_subscriber::layer::Context;
 use tracing_subscriber::registry::LookupSpan;
 
+use crate::scope;
+
 /// One source may write this much per window: several hundred ordinary lines, and at most 180 MiB a day.
 const MAX_BYTES_PER_WINDOW: usize = 128 << 10;
 const WINDOW: Duration = Duration::from_secs(60);
+
+/// Maximum number of budgets in a window, which take about 30 MiB. It fits two levels for each of 100,000 clusters.
+const MAX_BUDGETS: usize = 200_000;
+
+/// The source of the lines that have found no room for a budget of their own.
+const OTHER_SOURCES: &str = "others";
 
 /// Estimated length of a line's time, level, target and field names.
 const LINE_OVERHEAD_BYTES: usize = 128;
@@ -60,7 +69,12 @@ impl LogWindow {
 
     /// Charges a line to `source`. Returns false if the line must be suppressed.
     fn admit(&mut self, source: String, level: Level, bytes: usize) -> bool {
-        let usage = self.usage.entry((source, level)).or_default();
+        let mut key = (source, level);
+        if self.usage.len() >= MAX_BUDGETS && !self.usage.contains_key(&key) {
+            key.0 = OTHER_SOURCES.to_owned();
+        }
+
+        let usage = self.usage.entry(key).or_default();
         let fits = usage.bytes + bytes <= MAX_BYTES_PER_WINDOW;
         if fits {
             usage.bytes += bytes;
@@ -71,10 +85,11 @@ impl LogWindow {
     }
 }
 
-/// The tenant and the formatted length of the fields of an event or span.
+/// The IDs and the formatted length of the fields of an event or span.
 #[derive(Default)]
 struct FieldSummary {
-    tenant: Option<String>,
+    cluster: Option<String>,
+    organization: Option<String>,
     bytes: usize,
 }
 
@@ -87,8 +102,10 @@ impl Write for FieldSummary {
 
 impl Visit for FieldSummary {
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
-        if field.name() == "tenant" {
-            self.tenant = Some(format!("{value:?}"));
+        match field.name() {
+            "cluster" => self.cluster = Some(format!("{value:?}")),
+            "organization" => self.organization = Some(format!("{value:?}")),
+            _ => {}
         }
         // Counting cannot fail.
         let _ = write!(self, "{value:?}");
@@ -101,7 +118,7 @@ impl Visit for FieldSummary {
 
 impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for LogRateLimit {
     fn on_new_span(&self, attributes: &Attributes<'_>, id: &Id, context: Context<'_, S>) {
-        if attributes.metadata().fields().field("tenant").is_some()
+        if attributes.metadata().fields().field("cluster").is_some()
             && let Some(span) = context.span(id)
         {
             let mut summary = FieldSummary::default();
@@ -110,25 +127,51 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for LogRateLimit {
         }
     }
 
+    fn on_record(&self, id: &Id, values: &Record<'_>, context: Context<'_, S>) {
+        if let Some(span) = context.span(id)
+            && let Some(summary) = span.extensions_mut().get_mut::<FieldSummary>()
+        {
+            values.record(summary);
+        }
+    }
+
     fn event_enabled(&self, event: &Event<'_>, context: Context<'_, S>) -> bool {
         let metadata = event.metadata();
-        if *metadata.level() > Level::INFO || metadata.target() == module_path!() {
+        if metadata.target() == module_path!() {
             return true;
         }
-        let mut line = FieldSummary { tenant: None, bytes: LINE_OVERHEAD_BYTES };
+
+        let mut line = FieldSummary { bytes: LINE_OVERHEAD_BYTES, ..FieldSummary::default() };
         event.record(&mut line);
         for span in context.event_scope(event).into_iter().flatten() {
             if let Some(summary) = span.extensions().get::<FieldSummary>() {
                 line.bytes += summary.bytes;
-                line.tenant = line.tenant.take().or_else(|| summary.tenant.clone());
+                line.cluster = line.cluster.take().or_else(|| summary.cluster.clone());
+                line.organization = line.organization.take().or_else(|| summary.organization.clone());
             }
         }
+
+        let missing_cluster = line.cluster.is_none().then(scope::cluster_of_thread).flatten();
+        let cluster = line.cluster.or_else(|| missing_cluster.map(|cluster| cluster.to_string()));
         let place = || format!("{}:{}", metadata.target(), metadata.line().unwrap_or_default());
-        let source = line.tenant.unwrap_or_else(place);
+        let source = cluster.or(line.organization).unwrap_or_else(place);
+        let is_admitted =
+            *metadata.level() > Level::INFO || self.admit(source, *metadata.level(), line.bytes);
+
+        if let Some(cluster) = missing_cluster.filter(|_| is_admitted) {
+            scope::enter_line_span(cluster);
+        }
+        is_admitted
+    }
+}
+
+impl LogRateLimit {
+    /// Like [`LogWindow::admit`]. It also reports the suppressed lines of a window that has ended.
+    fn admit(&self, source: String, level: Level, bytes: usize) -> bool {
         // Updates cannot panic halfway, so a poisoned lock still holds consistent counts.
         let mut window = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let suppressed = window.advance(Instant::now());
-        let is_admitted = window.admit(source, *metadata.level(), line.bytes);
+        let is_admitted = window.admit(source, level, bytes);
         drop(window);
         for (origin, lines) in suppressed {
             tracing::warn!(parent: None, source = %origin, lines = lines, "suppressed log lines of a source that logs too much");
@@ -157,6 +200,15 @@ mod tests {
         assert!(window.admit("red".to_owned(), Level::INFO, MAX_BYTES_PER_WINDOW));
     }
 
+    #[test]
+    fn the_number_of_budgets_is_bounded() {
+        let mut window = LogWindow { started: Instant::now(), usage: HashMap::new() };
+        for source in 0..MAX_BUDGETS + 100 {
+            window.admit(source.to_string(), Level::INFO, 1);
+        }
+        assert_eq!(window.usage.len(), MAX_BUDGETS + 1);
+    }
+
     /// Records the field `case` of each event that passes.
     struct RecordedCases(Arc<Mutex<Vec<String>>>);
 
@@ -177,17 +229,20 @@ mod tests {
             tracing_subscriber::registry().with(LogRateLimit::default()).with(RecordedCases(cases.clone()));
         let text = "x".repeat(MAX_BYTES_PER_WINDOW / 2);
         tracing::subscriber::with_default(subscriber, || {
-            tracing::info_span!("request", tenant = "red", path = %text).in_scope(|| {
+            tracing::info_span!("request", cluster = "red", path = %text).in_scope(|| {
                 tracing::info!(case = 1, "fits");
                 tracing::info!(case = 2, "the span's fields count");
             });
-            tracing::info!(case = 3, tenant = %"red", %text, "the same tenant without a span");
-            tracing::error!(case = 4, tenant = %"red", %text, "another level");
-            tracing::info!(case = 5, tenant = %"blue", %text, "another tenant");
+            tracing::info!(case = 3, cluster = %"red", %text, "the same cluster without a span");
+            tracing::error!(case = 4, cluster = %"red", %text, "another level");
+            tracing::info!(case = 5, cluster = %"blue", %text, "another cluster");
             for case in [6, 7] {
-                tracing::info!(case, %text, "no tenant");
+                tracing::info!(case, %text, "no cluster");
+            }
+            for (case, organization) in [(8, "acme"), (9, "acme"), (10, "initech")] {
+                tracing::info!(case, organization, %text, "an organization");
             }
         });
-        assert_eq!(*cases.lock().unwrap(), ["1", "4", "5", "6"]);
+        assert_eq!(*cases.lock().unwrap(), ["1", "4", "5", "6", "8", "10"]);
     }
 }

@@ -5,3 +5,4 @@
 mod collector;
 mod default_filter;
 mod no_collector;
+mod scope;

@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, TcpListener};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use base_telemetry::TelemetryOptions;
+use base_telemetry::{TelemetryOptions, TraceSpan};
 use tracing_subscriber::util::SubscriberInitExt;
 
 /// Several of the SDK's batches of 512.
@@ -41,9 +41,9 @@ async fn unavailable_collector_is_logged_once() {
     subscriber.init();
 
     // Each span is timed, because their sum depends on the machine's load. An export blocks for two seconds.
-    for number in 0..SPANS {
+    for _ in 0..SPANS {
         let started = Instant::now();
-        tracing::info_span!("request", number).in_scope(|| ());
+        drop(TraceSpan::request(&http::HeaderMap::new()));
         let elapsed = started.elapsed();
         assert!(elapsed < Duration::from_secs(1), "a span waited for the collector: {elapsed:?}");
     }
@@ -51,8 +51,8 @@ async fn unavailable_collector_is_logged_once() {
     // From here on, connections are refused. This second kind of outage must not be logged again.
     tokio::time::sleep(Duration::from_millis(2500)).await;
     drop(silent);
-    for number in 0..SPANS {
-        tracing::info_span!("request", number).in_scope(|| ());
+    for _ in 0..SPANS {
+        drop(TraceSpan::request(&http::HeaderMap::new()));
     }
     let started = Instant::now();
     tokio::task::spawn_blocking(move || drop(guard)).await.unwrap();

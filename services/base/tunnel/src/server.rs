@@ -360,7 +360,7 @@ impl<H: DialHandler> tunnel_server::Tunnel for TunnelEndpoint<H> {
         );
         info!(%node, %instance, version = %sanitize_text(&hello.version), "tunnel is up");
         let shared = self.shared.clone();
-        tokio::spawn(async move {
+        tokio::spawn(base_telemetry::inherit(async move {
             let reason = tokio::select! {
                 () = shared.stop.cancelled() => "the server is stopping",
                 () = superseded.cancelled() => "a newer connection took over",
@@ -368,7 +368,7 @@ impl<H: DialHandler> tunnel_server::Tunnel for TunnelEndpoint<H> {
             };
             shared.remove_connection(&node, generation);
             info!(%node, %instance, reason, "tunnel is down");
-        });
+        }));
         Ok(Response::new(Box::pin(ReceiverStream::new(outbound))))
     }
 

@@ -117,7 +117,7 @@ pub fn verify_recovery(
         }
         let start = || {
             let backups = backups.clone();
-            let task = tokio::spawn(async move {
+            let task = tokio::spawn(base_telemetry::inherit(async move {
                 // A new cluster has no backup until its first flush.
                 let hosted = cell.cluster(id).filter(|hosted| backups.is_behind(hosted.as_ref()));
                 let job = Job { cluster: id, kind: JobKind::Verification };
@@ -134,7 +134,7 @@ pub fn verify_recovery(
                 let state = read?;
                 recover::check_keys(&state)?;
                 Ok::<_, Status>(to_backup_point(state.generation, state.at))
-            });
+            }));
             task.map(|joined| joined.unwrap_or_else(|_| Err(RestoreError::Interrupted.into())))
                 .boxed()
                 .shared()

@@ -86,6 +86,7 @@ impl Cell {
         clock: SharedClock,
         tasks: &TaskGroup,
     ) -> Result<Cell, CellError> {
+        base_telemetry::set_cluster_source(base_fair_cpu::current_cluster);
         ProviderConfig::check_all(&config.providers).map_err(CellError::Providers)?;
         format::prepare(&config.data_dir, link.settings.borrow().format)?;
         dedicated::wipe_if_vacated(&config.data_dir)

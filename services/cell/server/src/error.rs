@@ -10,7 +10,6 @@ use tenant_outbound::NetworkError;
 use tenant_registry::bootstrap;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
-use tracing::Instrument;
 
 use crate::assignments::AssignmentError;
 use crate::format::FormatError;
@@ -164,7 +163,7 @@ pub(crate) fn key_unavailable_status(reason: String) -> Status {
 pub(crate) async fn run_to_completion<T: Send + 'static>(
     operation: impl Future<Output = Result<T, ReplicaError>> + Send + 'static,
 ) -> Result<T, Status> {
-    match tokio::spawn(operation.in_current_span()).await {
+    match tokio::spawn(base_telemetry::inherit(operation)).await {
         Ok(outcome) => outcome.map_err(to_status),
         Err(cause) => Err(Status::internal(cause.to_string())),
     }

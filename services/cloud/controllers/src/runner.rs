@@ -13,6 +13,7 @@ use api_reconcile::{EventText, InvolvedObject, WorkQueue};
 use base_backoff::ExponentialBackoff;
 use base_clock::{SharedClock, Timestamp};
 use base_ids::{ClusterId, NodePoolId};
+use base_telemetry::{TraceParent, TraceSpan};
 use cloud_interface::{
     ClientToken, CloudError, CloudLoadBalancer, JoinParameters, LoadBalancerSpec, ProviderDescription,
     SharedCloud,
@@ -25,14 +26,15 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 use tenant_client::{EventRecorder, SharedApi, WatchEvent, WatchUpdate, list_and_watch};
 use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::history::{PoolError, PoolHistory};
 use crate::ledger::{CloudLedger, LedgerEntry, LedgerError, LedgerResource};
 use crate::metrics::CloudMetrics;
 use crate::model::{
-    BalancerStatus, CloudStatus, DesiredCloudState, JoinTokens, NodePoolSpec, NodeView, PoolCondition,
-    PoolStatus, ProviderRegistry,
+    BalancerStatus, CloudStatus, DesiredCloudState, JoinTokens, MachinePhase, NodePoolSpec, NodeView,
+    PoolCondition, PoolStatus, ProviderRegistry,
 };
 use crate::parse::parse_each;
 use crate::pool_control::PoolControl;
@@ -70,6 +72,17 @@ const DESCRIPTION_LIFETIME: Duration = Duration::from_secs(300);
 /// Time that a query waits for the controllers of a cluster that has just been created, woken or taken over.
 const START_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Time after which work no longer belongs to the trace of the change that began it. A rolling update of a large pool
+/// would otherwise make a trace that no viewer can open.
+const MAX_TRACE_DURATION: Duration = Duration::from_secs(30 * 60);
+
+/// The trace of a change that the controllers are carrying out.
+#[derive(Debug)]
+struct ChangeTrace {
+    parent: TraceParent,
+    ends_at: Instant,
+}
+
 /// The dependencies that a cell provides to one cluster's cloud controllers.
 pub struct CloudControllerConfig {
     pub cluster: ClusterId,
@@ -101,11 +114,19 @@ pub struct CloudControllerHandle {
     drain: watch::Sender<bool>,
     /// The context of the running loop, once that has loaded the ledger.
     context: watch::Sender<Weak<CloudContext>>,
+    /// The trace of a change that the loop has not seen yet.
+    next_trace: Arc<Mutex<Option<ChangeTrace>>>,
 }
 
 impl CloudControllerHandle {
     pub fn status(&self) -> watch::Receiver<CloudStatus> {
         self.status.subscribe()
+    }
+    /// Adds the provider calls for the next change to the caller's trace. Call it before changing the desired pools or
+    /// requesting a drain.
+    pub fn trace_next_change(&self) {
+        let ends_at = Instant::now() + MAX_TRACE_DURATION;
+        *self.next_trace.lock() = TraceParent::current().map(|parent| ChangeTrace { parent, ends_at });
     }
     /// Notifies the loop that the ledger's drain mark was set or cleared, so that it reloads the ledger.
     pub fn drain(&self) {
@@ -221,6 +242,8 @@ pub(crate) struct CloudState {
     pub join_parameters: BTreeMap<ClientToken, (JoinParameters, Duration)>,
     /// Machines that are Ready nodes and whose join token has been revoked.
     pub joined: BTreeSet<ClientToken>,
+    /// The spans of the machines that were created in a trace and have not joined yet.
+    pub boot_spans: BTreeMap<ClientToken, TraceSpan>,
     /// The reason why a node's drain is blocked, by machine.
     pub drain_blockers: BTreeMap<ClientToken, String>,
     /// The last spec sent to the provider, by `namespace/name`.
@@ -439,6 +462,9 @@ impl CloudState {
         self.entries.remove(token);
         self.join_parameters.remove(token);
         self.joined.remove(token);
+        if let Some(span) = self.boot_spans.remove(token) {
+            span.fail("not_joined");
+        }
         self.drain_blockers.remove(token);
         self.balancers.remove(token);
     }
@@ -509,6 +535,8 @@ pub fn run(config: CloudControllerConfig, stop: CancellationToken) -> BoxFuture<
             services: None,
             nodes: None,
             previous_pools: Vec::new(),
+            next_trace: control.next_trace.clone(),
+            trace: None,
         };
 
         // These loops have their own watches and never return.
@@ -532,6 +560,7 @@ pub fn run(config: CloudControllerConfig, stop: CancellationToken) -> BoxFuture<
 
             let wake_at = runner.dispatch();
             runner.publish_status(&control.status);
+            runner.end_trace_if_done(&control.status);
             let now = context.clock.monotonic();
             let sleep = async {
                 match wake_at {
@@ -604,10 +633,13 @@ struct CloudRunner {
     nodes: OptionalWatch,
     /// The pools as of the last change of the desired state.
     previous_pools: Vec<NodePoolSpec>,
+    next_trace: Arc<Mutex<Option<ChangeTrace>>>,
+    trace: Option<ChangeTrace>,
 }
 
 impl CloudRunner {
     fn enqueue_all(&mut self) {
+        self.trace = self.next_trace.lock().take().or(self.trace.take());
         let desired = self.shared.desired();
         let mut keys = vec![WorkKey::Pools];
         {
@@ -628,6 +660,24 @@ impl CloudRunner {
         self.previous_pools = desired.pools;
         keys.extend(self.providers_in_use().into_iter().map(WorkKey::Provider));
         keys.into_iter().for_each(|key| self.queue.add(key));
+    }
+
+    /// Leaves the trace once its change is carried out, so that later repairs and scaling do not appear in it.
+    fn end_trace_if_done(&mut self, status: &watch::Sender<CloudStatus>) {
+        if self.trace.is_none() || !self.jobs.is_empty() || !self.has_listed() {
+            return;
+        }
+        let status = status.borrow();
+        let mut machines = status.pools.iter().flat_map(|pool| &pool.machines);
+        if !status.draining && machines.all(|machine| machine.phase == MachinePhase::Joined) {
+            self.trace = None;
+        }
+    }
+
+    /// Returns true if the initial lists have completed.
+    fn has_listed(&self) -> bool {
+        let state = self.shared.state.lock();
+        (state.nodes_synced || self.nodes.is_none()) && (state.services_synced || self.services.is_none())
     }
 
     fn empty_inbox(&mut self) {
@@ -745,25 +795,25 @@ impl CloudRunner {
 
     /// Starts jobs for the ready keys. Returns the time at which the next delayed key is due.
     fn dispatch(&mut self) -> Option<Duration> {
-        // Do not plan until the initial lists have completed.
-        let (nodes_ready, services_ready) = {
-            let state = self.shared.state.lock();
-            (state.nodes_synced || self.nodes.is_none(), state.services_synced || self.services.is_none())
-        };
-        if !nodes_ready || !services_ready {
+        if !self.has_listed() {
             return None;
         }
+        self.trace.take_if(|trace| trace.ends_at <= Instant::now());
+
         let now = self.shared.clock.monotonic();
         while self.jobs.len() < MAX_CONCURRENT_JOBS {
             let Some(key) = self.queue.pop(now) else { break };
             let context = self.shared.clone();
-            self.jobs.push(
-                async move {
-                    let outcome = reconcile(&context, &key).await;
-                    (key, outcome)
-                }
-                .boxed(),
-            );
+            // A provider is polled every second while a machine boots.
+            let trace = self.trace.as_ref().filter(|_| !matches!(key, WorkKey::Provider(_)));
+            let job = async move {
+                let outcome = reconcile(&context, &key).await;
+                (key, outcome)
+            };
+            self.jobs.push(match trace {
+                Some(trace) => base_telemetry::in_trace(&trace.parent, job).boxed(),
+                None => job.boxed(),
+            });
         }
         if self.jobs.len() < MAX_CONCURRENT_JOBS { self.queue.next_due_time() } else { None }
     }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use base_ids::ClusterId;
 use base_mtls::{MtlsError, TlsIdentity};
+use base_telemetry::TracedChannel;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
@@ -45,7 +46,7 @@ const MAX_BOOT_LOG_RESPONSE_BYTES: usize = crate::MAX_BOOT_LOG_BYTES + 1024;
 /// failure. Clones share the connection.
 #[derive(Clone)]
 pub struct RemoteProvider {
-    client: Arc<Mutex<ProviderClient<Channel>>>,
+    client: Arc<Mutex<ProviderClient<TracedChannel<Channel>>>>,
     /// The key and the value of the scope or the claim, which every call carries.
     metadata: Option<(&'static str, BinaryMetadataValue)>,
     /// Returns true while no resource may be deleted.
@@ -72,7 +73,8 @@ impl RemoteProvider {
         let channel = identity.channel(&address.to_string(), server_name, |endpoint| {
             endpoint.connect_timeout(CONNECT_TIMEOUT).timeout(CALL_TIMEOUT)
         })?;
-        let client = ProviderClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES);
+        let client =
+            ProviderClient::new(TracedChannel(channel)).max_decoding_message_size(MAX_RESPONSE_BYTES);
         Ok(RemoteProvider {
             client: Arc::new(Mutex::new(client)),
             metadata: None,
@@ -122,7 +124,7 @@ impl RemoteProvider {
         }
     }
 
-    fn client(&self) -> ProviderClient<Channel> {
+    fn client(&self) -> ProviderClient<TracedChannel<Channel>> {
         self.client.lock().clone()
     }
 

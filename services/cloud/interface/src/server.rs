@@ -46,6 +46,7 @@ pub fn serve(listener: TcpListener, identity: &ServerIdentity, cloud: SharedClou
         .http2_keepalive_interval(Some(KEEP_ALIVE))
         .http2_keepalive_timeout(Some(KEEP_ALIVE))
         .concurrency_limit_per_connection(MAX_CONCURRENT_CALLS)
+        .layer(base_telemetry::TracedServerLayer)
         .add_service(InterceptedService::new(service, cells_and_managers_only));
     let incoming = identity.tls.incoming(listener, ClientAuth::Required);
     let stop = tasks.stopping();
@@ -135,11 +136,14 @@ impl ProviderService {
         let grant = self.identity.grants.get(cluster);
         let grant =
             grant.filter(|grant| grant.cells.contains(&cell.id) && grant.accounts_revision >= min_revision);
-        grant.ok_or_else(|| {
+        let grant = grant.ok_or_else(|| {
             Status::unauthenticated(format!(
                 "this cell has no grant for cluster {cluster}; a new grant takes a few seconds to arrive"
             ))
-        })
+        })?;
+
+        base_telemetry::record_cluster(cluster);
+        Ok(grant)
     }
 
     /// Returns the provider as the holder of `grant` may use it.
@@ -155,13 +159,20 @@ impl ProviderService {
     }
 
     fn for_manager(&self, caller: Caller) -> Result<SharedCloud, Status> {
-        Ok(in_redacted_scope(&self.cloud, &caller.manager()?))
+        let scope = caller.manager()?;
+        if let Some(organization) = scope.organization {
+            base_telemetry::record_organization(organization);
+        }
+        Ok(in_redacted_scope(&self.cloud, &scope))
     }
 
     fn for_either(&self, caller: Caller, cluster: ClusterId) -> Result<SharedCloud, Status> {
         match caller {
             Caller::Cell(cell) => self.for_cell(&cell, cluster),
-            manager @ Caller::Manager(_) => self.for_manager(manager),
+            manager @ Caller::Manager(_) => {
+                base_telemetry::record_cluster(cluster);
+                self.for_manager(manager)
+            }
         }
     }
 }

@@ -74,7 +74,7 @@ impl BalancerManager {
                 }
             };
 
-            let mut proxy = L4Proxy::new(certificate_dir(dir), tasks);
+            let mut proxy = L4Proxy::new(record.spec.cluster, certificate_dir(dir), tasks);
             if let [address] = record.balancer.addresses[..] {
                 set_state(&mut record.balancer, proxy.apply(address, &record.spec).await);
             }
@@ -191,7 +191,7 @@ impl BalancerManager {
             (false, Some(entry)) => entry,
             _ => RunningBalancer {
                 record: record.clone(),
-                proxy: L4Proxy::new(certificate_dir(&self.dir), &self.tasks),
+                proxy: L4Proxy::new(spec.cluster, certificate_dir(&self.dir), &self.tasks),
             },
         };
         set_state(&mut record.balancer, entry.proxy.apply(address, spec).await);

@@ -329,11 +329,12 @@ impl MachineManager {
 
     /// Spawns the task that keeps the machine running until it is deleted or the provider stops.
     fn spawn_machine_task(self: Arc<Self>, id: String) {
-        let signals = self.slots.lock().get(&id).map(|slot| (slot.delete.clone(), slot.reboot.clone()));
-        let Some((delete, reboot)) = signals else { return };
+        let parts =
+            |slot: &MachineSlot| (slot.record.machine.cluster, slot.delete.clone(), slot.reboot.clone());
+        let Some((cluster, delete, reboot)) = self.slots.lock().get(&id).map(parts) else { return };
         let stop = self.tasks.stopping();
         let tasks = self.tasks.clone();
-        tasks.spawn_graceful(async move {
+        tasks.spawn_graceful(base_telemetry::in_cluster(cluster, async move {
             // Each pass is one boot. The next start removes whatever the previous boot has left.
             while !delete.is_cancelled() && !stop.is_cancelled() {
                 let machine_tasks = self.tasks.child();
@@ -358,7 +359,7 @@ impl MachineManager {
                 }
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }
-        });
+        }));
     }
 
     /// Starts the machine, with retries, and tracks its health. Never returns.

@@ -134,7 +134,12 @@ impl VolumeStore {
             if let Some(VolumeAttachment { machine_id, device_path: Some(_) }) = &resource.attachment
                 && let Err(error) = store.attach(&mut store.devices.lock(), &resource.id, machine_id)
             {
-                tracing::error!(volume = resource.id, error = %base_error::chain(&*error), "failed to attach volume");
+                tracing::error!(
+                    cluster = %resource.cluster,
+                    volume = resource.id,
+                    error = %base_error::chain(&*error),
+                    "failed to attach volume"
+                );
             }
         }
         Ok(Arc::new(store))

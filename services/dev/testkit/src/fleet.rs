@@ -48,6 +48,8 @@ pub struct FleetOptions {
     pub initial_data: Option<PathBuf>,
     /// Extra environment variables for `up` and its children.
     pub env: Vec<(&'static str, String)>,
+    /// The file that receives the manager's log. `None` writes it to the test's output.
+    pub manager_log: Option<PathBuf>,
 }
 
 impl Default for FleetOptions {
@@ -63,6 +65,7 @@ impl Default for FleetOptions {
             extra_args: Vec::new(),
             initial_data: None,
             env: Vec::new(),
+            manager_log: None,
         }
     }
 }
@@ -167,6 +170,9 @@ impl TestFleet {
             .envs(self.options.env.iter().map(|(name, value)| (name, value)))
             .stdin(Stdio::null())
             .stdout(Stdio::piped());
+        if let Some(path) = &self.options.manager_log {
+            command.stderr(std::fs::File::options().create(true).append(true).open(path)?);
+        }
 
         let mut child = process::spawn_child(command)
             .with_context(|| format!("failed to start {}", self.binary.display()))?;

@@ -2,7 +2,7 @@
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use anyhow::{Context, Result, anyhow};
 use base_net::pki::{Ca, CertificateProfile, YEAR};
@@ -15,7 +15,13 @@ pub struct WebhookServer {
     pub address: SocketAddr,
     /// `caBundle`
     pub ca_base64: String,
-    requests: Arc<Mutex<Vec<(String, Value)>>>,
+    received: Arc<Mutex<Received>>,
+}
+
+#[derive(Default)]
+struct Received {
+    requests: Vec<(String, Value)>,
+    traceparents: Vec<String>,
 }
 
 impl WebhookServer {
@@ -42,18 +48,18 @@ impl WebhookServer {
         let server = WebhookServer {
             address: listener.local_addr()?,
             ca_base64: base64::engine::general_purpose::STANDARD.encode(ca.cert_pem()),
-            requests: Arc::default(),
+            received: Arc::default(),
         };
 
-        let requests = server.requests.clone();
+        let received = server.received.clone();
         let handler = Arc::new(handler);
         std::thread::spawn(move || {
             for stream in listener.incoming().map_while(Result::ok) {
                 let config = config.clone();
-                let requests = requests.clone();
+                let received = received.clone();
                 let handler = handler.clone();
                 // Connection errors affect only that client and are ignored.
-                std::thread::spawn(move || serve(stream, config, &requests, &*handler));
+                std::thread::spawn(move || serve(stream, config, &received, &*handler));
             }
         });
 
@@ -62,15 +68,23 @@ impl WebhookServer {
 
     /// Returns the path and body of each request received since the last call.
     pub fn take_requests(&self) -> Vec<(String, Value)> {
-        let mut requests = self.requests.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
-        std::mem::take(&mut *requests)
+        std::mem::take(&mut lock(&self.received).requests)
     }
+
+    /// Returns the `traceparent` headers received since the last call.
+    pub fn take_traceparents(&self) -> Vec<String> {
+        std::mem::take(&mut lock(&self.received).traceparents)
+    }
+}
+
+fn lock(received: &Mutex<Received>) -> MutexGuard<'_, Received> {
+    received.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
 }
 
 fn serve(
     stream: TcpStream,
     config: Arc<ServerConfig>,
-    requests: &Mutex<Vec<(String, Value)>>,
+    received: &Mutex<Received>,
     handler: &dyn Fn(&str, &Value) -> Value,
 ) -> Result<()> {
     let mut tls = BufReader::new(StreamOwned::new(ServerConnection::new(config)?, stream));
@@ -89,6 +103,8 @@ fn serve(
             let Some((name, value)) = header.trim_end().split_once(':') else { break };
             if name.eq_ignore_ascii_case("content-length") {
                 length = value.trim().parse()?;
+            } else if name.eq_ignore_ascii_case("traceparent") {
+                lock(received).traceparents.push(value.trim().to_owned());
             }
         }
 
@@ -97,7 +113,7 @@ fn serve(
         let body: Value = serde_json::from_slice(&body).unwrap_or_default();
 
         let response = handler(&path, &body).to_string();
-        requests.lock().unwrap_or_else(|poisoned| poisoned.into_inner()).push((path, body));
+        lock(received).requests.push((path, body));
 
         let head = format!(
             "HTTP/1.1 200 OK\r\ncontent-type: application/json\r\ncontent-length: {}\r\n\r\n{response}",

@@ -115,6 +115,16 @@ enum RoutingError {
 }
 
 impl RoutingError {
+    fn cluster(&self) -> Option<ClusterId> {
+        match self {
+            RoutingError::UnknownName(name)
+            | RoutingError::TooManyConnections(name)
+            | RoutingError::NoCell { name, .. }
+            | RoutingError::CellDown { name, .. } => cluster_of(name),
+            _ => None,
+        }
+    }
+
     /// Returns `None` if the connection was routed, or if the peer closed it first, as a load balancer's TCP
     /// health check does.
     fn refusal_reason(&self) -> Option<RefusalReason> {
@@ -153,6 +163,7 @@ pub(crate) async fn accept_all(listener: TcpListener, state: Arc<GatewayState>) 
                             task_state.refused[reason as usize].fetch_add(1, Ordering::Relaxed);
                         }
                         tracing::debug!(
+                            cluster = error.cluster().map(tracing::field::display),
                             client = %client_address,
                             error = %base_error::chain(&error),
                             "failed to route connection"

@@ -221,11 +221,13 @@ impl UsageMeter {
         loop {
             tokio::time::sleep(QUERY_INTERVAL).await;
             let pending = std::mem::take(&mut *self.pending_queries.lock());
-            let send = |(id, with_backup): (ClusterId, bool)| async move {
-                if let Err(error) = self.query(id, with_backup).await {
-                    self.state.metering_failures.fetch_add(1, Ordering::Relaxed);
-                    tracing::info!(cluster = %id, reason = ?error, "failed to meter resources; will retry");
-                }
+            let send = |(id, with_backup): (ClusterId, bool)| {
+                base_telemetry::in_cluster(id, async move {
+                    if let Err(error) = self.query(id, with_backup).await {
+                        self.state.metering_failures.fetch_add(1, Ordering::Relaxed);
+                        tracing::info!(reason = ?error, "failed to meter resources; will retry");
+                    }
+                })
             };
             stream::iter(pending).for_each_concurrent(MAX_CONCURRENT_QUERIES, send).await;
         }

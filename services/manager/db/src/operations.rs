@@ -2,6 +2,7 @@
 
 use base_clock::Timestamp;
 use base_ids::{ClusterId, NodePoolId, OperationId, OrgId};
+use base_telemetry::TraceParent;
 use fleet_model::{Operation, OperationKind, OperationState};
 
 use super::statement::DbTransaction;
@@ -97,12 +98,19 @@ impl FromDbRow for RunningRow {
     }
 }
 
+struct TraceRow {
+    traceparent: Option<String>,
+}
+
+from_row!(TraceRow { traceparent });
+
+/// Stores an operation with the caller's trace.
 pub(crate) async fn insert_operation(tx: &mut DbTransaction, row: &OperationRow) -> Result<(), DbError> {
     let operation = &row.operation;
     tx.run(
         sql("INSERT INTO operations (id, organization_id, cluster_id, node_pool_id, kind, target, state,
-                 progress, message, size_before, created_ms, actor)
-             VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12)")
+                 progress, message, size_before, created_ms, actor, traceparent)
+             VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13)")
         .bind(operation.id)
         .bind(row.organization_id)
         .bind(row.cluster_id)
@@ -114,7 +122,8 @@ pub(crate) async fn insert_operation(tx: &mut DbTransaction, row: &OperationRow)
         .bind(&operation.message)
         .bind(row.size_before)
         .bind(operation.created_at)
-        .bind(operation.actor.as_ref().map(super::to_json)),
+        .bind(operation.actor.as_ref().map(super::to_json))
+        .bind(TraceParent::current().map(|parent| parent.to_string())),
     )
     .await?;
     Ok(())
@@ -172,6 +181,18 @@ impl ManagerDb {
             .bind(kind.as_str()),
         )
         .await
+    }
+
+    /// Returns the trace of the request that started a running operation of `cluster`: that of `id`, or else the newest.
+    pub async fn operation_trace(
+        &self,
+        cluster: ClusterId,
+        id: Option<OperationId>,
+    ) -> Result<Option<TraceParent>, DbError> {
+        let select = sql("SELECT traceparent FROM operations
+             WHERE cluster_id = $1 AND state = 'running' AND ($2 IS NULL OR id = $2) ORDER BY id DESC LIMIT 1");
+        let row: Option<TraceRow> = self.one(select.bind(cluster).bind(id)).await?;
+        Ok(row.and_then(|row| TraceParent::parse(&row.traceparent?)))
     }
 
     /// Returns the running node pool operations with their clusters.

@@ -11,6 +11,7 @@ use std::borrow::Cow;
 
 use base_clock::Timestamp;
 use base_ids::{CellId, ClusterId, FleetId, NodePoolId, OperationId, OrgId, Slug, UserId};
+use base_telemetry::TraceSpan;
 use futures::future::BoxFuture;
 use futures::{TryFutureExt, TryStreamExt};
 use sqlx::postgres::PgPool;
@@ -44,6 +45,10 @@ impl DbPool {
 }
 
 impl DbPool<PgPool> {
+    fn start_span(&self, text: &str) -> TraceSpan {
+        start_span(if matches!(self, DbPool::Sqlite { .. }) { SQLITE } else { POSTGRESQL }, text)
+    }
+
     fn limit(&self) -> CallLimit {
         match self {
             DbPool::Sqlite { .. } => CallLimit::new(None),
@@ -177,6 +182,37 @@ macro_rules! ready {
 /// The future of a statement. Boxing keeps sqlx's large futures out of the callers, so they are compiled only here.
 type DbFuture<'a, T> = BoxFuture<'a, Result<T, DbError>>;
 
+/// The names of the two databases in OpenTelemetry's semantic conventions.
+const SQLITE: &str = "sqlite";
+const POSTGRESQL: &str = "postgresql";
+
+/// Starts the span of a statement, which includes its wait for a connection. `text` has placeholders, and no values.
+fn start_span(system: &'static str, text: &str) -> TraceSpan {
+    let span = TraceSpan::call(system);
+    if span.is_recording() {
+        let words: Vec<&str> = text.split_whitespace().collect();
+        span.rename(words.first().map_or(system, |operation| operation).to_owned());
+        span.set("db.system.name", &system);
+        span.set("db.query.text", &words.join(" "));
+    }
+    span
+}
+
+/// Ends `span` when `call` ends.
+fn with_span<'a, T: 'a>(span: TraceSpan, call: DbFuture<'a, T>) -> DbFuture<'a, T> {
+    if !span.is_recording() {
+        return call;
+    }
+    Box::pin(call.inspect_err(move |error| {
+        span.fail(match error {
+            DbError::Busy(_) => "busy",
+            DbError::Full(_) => "full",
+            DbError::Constraint => "constraint",
+            _ => "_OTHER",
+        });
+    }))
+}
+
 macro_rules! all {
     ($statement:expr, $on:expr, $row:path) => {
         Ok(ready!($statement).fetch_all($on).await?.into_iter().map($row).collect())
@@ -220,7 +256,8 @@ impl ManagerDb {
     fn fetch_all(&self, statement: SqlStatement) -> DbFuture<'_, Vec<DbRow>> {
         let pool = self.pool.current();
         let limit = pool.limit();
-        Box::pin(self.turns.run(Access::Read, move |turn| {
+        let span = pool.start_span(&statement.text);
+        let call = Box::pin(self.turns.run(Access::Read, move |turn| {
             limit.apply(Box::pin(async move {
                 let _turn = turn;
                 match &pool {
@@ -228,12 +265,14 @@ impl ManagerDb {
                     DbPool::Postgres(pool) => all!(statement, pool, DbRow::Postgres),
                 }
             }))
-        }))
+        }));
+        with_span(span, call)
     }
     fn fetch_one(&self, statement: SqlStatement) -> DbFuture<'_, Option<DbRow>> {
         let pool = self.pool.current();
         let limit = pool.limit();
-        Box::pin(self.turns.run(Access::Read, move |turn| {
+        let span = pool.start_span(&statement.text);
+        let call = Box::pin(self.turns.run(Access::Read, move |turn| {
             limit.apply(Box::pin(async move {
                 let _turn = turn;
                 match &pool {
@@ -241,13 +280,15 @@ impl ManagerDb {
                     DbPool::Postgres(pool) => one!(statement, pool, DbRow::Postgres),
                 }
             }))
-        }))
+        }));
+        with_span(span, call)
     }
     /// Executes the statement and returns the number of affected rows.
     pub fn run(&self, statement: SqlStatement) -> DbFuture<'_, u64> {
         let pool = self.pool.current();
         let limit = pool.limit();
-        Box::pin(self.turns.run(Access::Write, move |turn| {
+        let span = pool.start_span(&statement.text);
+        let call = Box::pin(self.turns.run(Access::Write, move |turn| {
             limit.apply(Box::pin(async move {
                 let _turn = turn;
                 match &pool {
@@ -255,7 +296,8 @@ impl ManagerDb {
                     DbPool::Postgres(pool) => run!(statement, pool),
                 }
             }))
-        }))
+        }));
+        with_span(span, call)
     }
     /// Begins a write transaction, which rolls back when dropped.
     ///
@@ -265,7 +307,8 @@ impl ManagerDb {
     pub fn begin(&self) -> DbFuture<'_, DbTransaction> {
         let pool = self.pool.current();
         let limit = pool.limit();
-        Box::pin(self.turns.run(Access::Write, move |turn| {
+        let span = pool.start_span("BEGIN");
+        let call = Box::pin(self.turns.run(Access::Write, move |turn| {
             Box::pin(async move {
                 Ok(match &pool {
                     DbPool::Sqlite { writer, .. } => {
@@ -279,13 +322,15 @@ impl ManagerDb {
                     }
                 })
             })
-        }))
+        }));
+        with_span(span, call)
     }
     /// Begins a read-only transaction whose statements all see the same state. It does not block writers.
     pub(crate) fn snapshot(&self) -> DbFuture<'_, DbTransaction> {
         let pool = self.pool.current();
         let limit = pool.limit();
-        Box::pin(self.turns.run(Access::Read, move |turn| {
+        let span = pool.start_span("BEGIN");
+        let call = Box::pin(self.turns.run(Access::Read, move |turn| {
             Box::pin(async move {
                 Ok(match &pool {
                     DbPool::Sqlite { readers, .. } => {
@@ -301,7 +346,8 @@ impl ManagerDb {
                     }
                 })
             })
-        }))
+        }));
+        with_span(span, call)
     }
 }
 
@@ -312,6 +358,9 @@ pub enum DbTransaction {
 }
 
 impl DbTransaction {
+    fn start_span(&self, text: &str) -> TraceSpan {
+        start_span(if matches!(self, DbTransaction::Sqlite(_)) { SQLITE } else { POSTGRESQL }, text)
+    }
     fn limit(&self) -> CallLimit {
         match self {
             DbTransaction::Sqlite(tx) => tx.limit.clone(),
@@ -323,33 +372,39 @@ impl DbTransaction {
         decode_all(self.fetch_all(statement).await?)
     }
     fn fetch_all(&mut self, statement: SqlStatement) -> DbFuture<'_, Vec<DbRow>> {
-        self.limit().apply(Box::pin(async move {
+        let span = self.start_span(&statement.text);
+        let call = self.limit().apply(Box::pin(async move {
             match self {
                 DbTransaction::Sqlite(tx) => all!(statement, tx.connection()?, DbRow::Sqlite),
                 DbTransaction::Postgres(tx) => all!(statement, tx.connection()?, DbRow::Postgres),
             }
-        }))
+        }));
+        with_span(span, call)
     }
     /// Returns the first row, if any.
     pub async fn one<T: FromDbRow>(&mut self, statement: SqlStatement) -> Result<Option<T>, DbError> {
         decode_one(self.fetch_one(statement).await?)
     }
     fn fetch_one(&mut self, statement: SqlStatement) -> DbFuture<'_, Option<DbRow>> {
-        self.limit().apply(Box::pin(async move {
+        let span = self.start_span(&statement.text);
+        let call = self.limit().apply(Box::pin(async move {
             match self {
                 DbTransaction::Sqlite(tx) => one!(statement, tx.connection()?, DbRow::Sqlite),
                 DbTransaction::Postgres(tx) => one!(statement, tx.connection()?, DbRow::Postgres),
             }
-        }))
+        }));
+        with_span(span, call)
     }
     /// Executes the statement and returns the number of affected rows.
     pub fn run(&mut self, statement: SqlStatement) -> DbFuture<'_, u64> {
-        self.limit().apply(Box::pin(async move {
+        let span = self.start_span(&statement.text);
+        let call = self.limit().apply(Box::pin(async move {
             match self {
                 DbTransaction::Sqlite(tx) => run!(statement, tx.connection()?),
                 DbTransaction::Postgres(tx) => run!(statement, tx.connection()?),
             }
-        }))
+        }));
+        with_span(span, call)
     }
     /// Passes each row to `visit`, without holding all of them in memory.
     pub(crate) async fn for_each(
@@ -382,13 +437,15 @@ impl DbTransaction {
         }))
     }
     pub fn commit(self) -> DbFuture<'static, ()> {
-        self.limit().apply(Box::pin(async move {
+        let span = self.start_span("COMMIT");
+        let call = self.limit().apply(Box::pin(async move {
             match self {
                 DbTransaction::Sqlite(tx) => tx.commit().await?,
                 DbTransaction::Postgres(tx) => tx.commit().await?,
             }
             Ok(())
-        }))
+        }));
+        with_span(span, call)
     }
 }
 

@@ -263,10 +263,10 @@ pub(crate) async fn run(state: Arc<LifecycleState>) {
                 let state = &*state;
                 let limiter = &limiter;
                 let versions = known.remove(&id);
-                running.push(async move {
+                running.push(base_telemetry::in_cluster(id, async move {
                     // The causes are logged where they are converted, and the next round tries again.
                     (id, deliver(state, limiter, id, &row.value, versions).await.ok().flatten())
-                });
+                }));
             }
         }
     }

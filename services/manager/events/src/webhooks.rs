@@ -153,11 +153,11 @@ pub(crate) async fn run(state: Arc<CoreState>) {
             let state = state.clone();
             let limiter = limiter.clone();
             let id = due.id.clone();
-            let delivery = async move {
+            let delivery = base_telemetry::in_organization(due.organization, async move {
                 if let Err(error) = deliver(&state, &limiter, due.organization, &due.id).await {
                     tracing::warn!(error = %base_error::chain(&error), "failed to deliver events to a webhook");
                 }
-            };
+            });
             active.insert(id, tasks.spawn(job.run(delivery)));
         }
     }

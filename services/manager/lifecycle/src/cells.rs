@@ -9,6 +9,7 @@ use std::time::{Duration, SystemTime};
 
 use base_ids::{CellId, FleetMemberId};
 use base_mtls::{MtlsError, TlsIdentity};
+use base_telemetry::TracedChannel;
 use fleet_model::fleet::FleetRole;
 use fleet_rpc::cell_client::CellClient;
 use futures::StreamExt;
@@ -45,7 +46,7 @@ const MAX_RESPONSE_BYTES: usize = 8 << 20;
 /// headers, after which a hostile cell could hold up a loop that serves all shards.
 #[derive(Debug, Clone)]
 pub struct CellChannel {
-    channel: Channel,
+    channel: TracedChannel<Channel>,
     timeout: Duration,
     /// This is a time of the wall clock, like the expiry of a certificate.
     replace_at: SystemTime,
@@ -118,7 +119,7 @@ impl CellClients {
         })?;
 
         let replace_at = SystemTime::now() + MAX_CONNECTION_AGE;
-        let channel = CellChannel { channel, timeout: self.call_timeout, replace_at };
+        let channel = CellChannel { channel: TracedChannel(channel), timeout: self.call_timeout, replace_at };
         self.channels.lock().insert(cell.id, (cell.rpc_address, channel.clone()));
         Ok(channel)
     }

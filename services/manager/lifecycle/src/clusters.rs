@@ -47,6 +47,7 @@ pub fn create<'a>(
         let copy = request.clone();
         crate::settings::run_validation(&request.spec.settings, move || validate_create(&copy)).await?;
 
+        base_telemetry::record_cluster(id);
         let is_placed_later = is_placed_later(&request, origin);
         let started_operation = if is_retry && state.db.cluster_row(id).await?.is_some() {
             None

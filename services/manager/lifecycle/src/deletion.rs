@@ -164,11 +164,11 @@ async fn start(
     }
     state.changes.notify();
     let state = state.clone();
-    tokio::spawn(async move {
+    tokio::spawn(base_telemetry::inherit(async move {
         // Remove the route immediately, before waiting for a deletion slot. If this fails, the driver retries it.
         let _ = routing::publish_one(&state, id).await;
         state.deletions.run(organization, async { drive_soon(&state, id).await }).await
-    });
+    }));
     Ok(Some(deletion.operation))
 }
 

@@ -8,6 +8,7 @@
 //! before the store that lists them is deleted, and the receipt is written in the transaction that deletes
 //! the cluster's row.
 
+use std::pin::pin;
 use std::sync::Arc;
 
 use base_clock::Timestamp;
@@ -23,7 +24,7 @@ use tonic::{Code, Status};
 
 use crate::cloud::accounts;
 use crate::observe::{self, ReplicaOutage};
-use crate::operations::new_operation;
+use crate::operations::{new_operation, resume_trace};
 use crate::plan::{self, ClusterStep};
 use crate::queue::Lane;
 use crate::replication::maintenance;
@@ -75,15 +76,12 @@ pub fn drive(state: &LifecycleState, id: ClusterId) -> BoxFuture<'_, Result<(), 
 /// Reconciles a cluster now, in a task of its own. The work queue continues if that fails.
 pub fn drive_soon(state: &Arc<LifecycleState>, id: ClusterId) -> tokio::task::JoinHandle<()> {
     let state = state.clone();
-    tokio::spawn(async move {
+    let driving = base_telemetry::in_cluster(id, async move {
         if let Err(error) = drive(&state, id).await {
-            tracing::warn!(
-                cluster = %id,
-                error = %base_error::chain(&error),
-                "failed to reconcile cluster; will retry"
-            );
+            tracing::warn!(error = %base_error::chain(&error), "failed to reconcile cluster; will retry");
         }
-    })
+    });
+    tokio::spawn(base_telemetry::inherit(driving))
 }
 
 /// Takes the steps of a creation or a deletion. Updates are left to the work queue, so that they never wait for
@@ -91,7 +89,8 @@ pub fn drive_soon(state: &Arc<LifecycleState>, id: ClusterId) -> tokio::task::Jo
 pub(crate) async fn take_steps(state: &LifecycleState, id: ClusterId) -> Result<(), DriveError> {
     // The work queue, the routes and the event streams should not wait for the first step.
     state.changes.notify();
-    state.cluster_locks.run(id, run_steps(state, id)).await
+    let span = resume_trace(&state.db, id, None, "reconcile cluster").await;
+    span.scope(pin!(state.cluster_locks.run(id, run_steps(state, id)))).await
 }
 
 async fn run_steps(state: &LifecycleState, id: ClusterId) -> Result<(), DriveError> {

@@ -1,8 +1,9 @@
-//! Builds the row of a new operation.
+//! Builds the row of a new operation, and continues its trace.
 
-use base_ids::{OperationId, OrgId};
+use base_ids::{ClusterId, OperationId, OrgId};
+use base_telemetry::{TraceParent, TraceSpan};
 use fleet_model::{Actor, Cluster, Operation, OperationKind, OperationState};
-use manager_db::OperationRow;
+use manager_db::{ManagerDb, OperationRow};
 
 use crate::LifecycleState;
 
@@ -40,4 +41,23 @@ pub fn new_operation(
         finished_at: None,
     };
     OperationRow { operation, organization_id, cluster_id: cluster.id, node_pool: None, size_before: None }
+}
+
+/// Starts a step in the trace of the request that started a running operation, perhaps on another manager. `operation`
+/// defaults to the cluster's newest. The caller's own trace takes precedence.
+pub async fn resume_trace(
+    db: &ManagerDb,
+    cluster: ClusterId,
+    operation: Option<OperationId>,
+    name: &'static str,
+) -> TraceSpan {
+    let mut parent = TraceParent::current();
+    if parent.is_none() && base_telemetry::is_tracing() {
+        // The step itself reports a failure of the database.
+        parent = db.operation_trace(cluster, operation).await.ok().flatten();
+    }
+
+    let span = TraceSpan::resume(parent.as_ref(), name);
+    span.set("cluster", &cluster);
+    span
 }

@@ -18,6 +18,7 @@ use std::time::Duration;
 use base_backoff::ExponentialBackoff;
 use base_ids::{CellId, ClusterId, OrgId};
 use base_net::limiter::KeyedLimiter;
+use base_telemetry::{TraceParent, TraceSpan};
 use fleet_model::ClusterState;
 use fleet_rpc::Assignment;
 use futures::future::join_all;
@@ -28,6 +29,7 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use crate::driver::{self, DriveError};
+use crate::operations::resume_trace;
 use crate::plan::{self, ClusterStep};
 use crate::{LifecycleState, cell_calls, routing};
 
@@ -82,6 +84,8 @@ struct WorkItem {
     wake: watch::Sender<()>,
     /// Callers that wait for the end of the current attempt. They receive its error, if any.
     waiters: Vec<oneshot::Sender<Status>>,
+    /// The trace of the last of those callers.
+    trace: Option<TraceParent>,
 }
 
 impl WorkItem {
@@ -168,6 +172,7 @@ impl WorkQueue {
                 item.restart(Lane::New(row.organization_id));
             }
             item.waiters.push(sender);
+            item.trace = TraceParent::current();
         }
         failure.await.map_or(Ok(()), |status| Err(DriveError::Cell(status)))
     }
@@ -187,6 +192,7 @@ impl WorkQueue {
 
         let (sender, ended) = oneshot::channel();
         item.waiters.push(sender);
+        item.trace = TraceParent::current();
         ended
     }
 
@@ -212,6 +218,7 @@ impl WorkQueue {
                 confirmed: HashMap::new(),
                 wake: watch::Sender::new(()),
                 waiters: Vec::new(),
+                trace: None,
             }
         })
     }
@@ -234,6 +241,7 @@ impl WorkQueue {
             return false;
         };
         item.lane = Lane::Backlog;
+        item.trace = None;
         for waiter in item.waiters.drain(..) {
             let _ = match outcome {
                 Ok(_) => continue,
@@ -252,7 +260,9 @@ impl WorkQueue {
 pub(crate) async fn run(state: Arc<LifecycleState>) {
     loop {
         let unstarted = std::mem::take(&mut *state.queue.unstarted.lock());
-        unstarted.into_iter().for_each(|id| state.tasks.spawn(run_worker(state.clone(), id)));
+        for id in unstarted {
+            state.tasks.spawn(base_telemetry::in_cluster(id, run_worker(state.clone(), id)));
+        }
         tokio::select! {
             () = state.queue.item_added.notified() => {}
             () = state.wake_driver.notified() => state.changes.notify(),
@@ -312,7 +322,6 @@ async fn run_worker(state: Arc<LifecycleState>, id: ClusterId) {
                 failures += 1;
                 if u32::is_power_of_two(failures) {
                     tracing::warn!(
-                        cluster = %id,
                         failures,
                         error = %base_error::chain(&error),
                         "failed to reconcile cluster; will retry"
@@ -358,8 +367,23 @@ enum Preparation {
 /// Reads the cluster's row. If it has an update, sends it.
 async fn try_update(state: &LifecycleState, id: ClusterId, lane: Lane) -> Result<Attempt, DriveError> {
     match state.queue.queries.run(lane, async { Box::pin(prepare(state, id)).await }).await? {
-        Preparation::Update(cells, assignment) => Box::pin(send(state, id, lane, &cells, &assignment)).await,
+        Preparation::Update(cells, assignment) => {
+            let span = Box::pin(start_update_span(state, id, lane)).await;
+            span.scope(Box::pin(send(state, id, lane, &cells, &assignment)).as_mut()).await
+        }
         Preparation::Other(attempt) => Ok(attempt),
+    }
+}
+
+/// Continues the trace of the request that waits for the update, or else that of the cluster's operation.
+async fn start_update_span(state: &LifecycleState, id: ClusterId, lane: Lane) -> TraceSpan {
+    if !base_telemetry::is_tracing() {
+        return TraceSpan::default();
+    }
+    let resuming = resume_trace(&state.db, id, None, "update cluster");
+    match state.queue.with_item(id, |item| item.trace.clone()).flatten() {
+        Some(waiter) => base_telemetry::in_trace(&waiter, resuming).await,
+        None => state.queue.queries.run(lane, resuming).await,
     }
 }
 

@@ -58,7 +58,7 @@ pub fn admit<'a>(
         crate::setting_checks::check(state, change).await?;
         tracing::debug!(
             organization = %change.organization,
-            cluster = ?change.cluster.map(|cluster| cluster.id),
+            cluster = change.cluster.map(|cluster| tracing::field::display(cluster.id)),
             by = change.actor.name.as_str(),
             "settings were admitted"
         );

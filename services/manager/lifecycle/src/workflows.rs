@@ -122,7 +122,9 @@ pub(crate) async fn run(state: Arc<LifecycleState>) {
             // A kind from a newer release waits for a manager of that release.
             if let Some((_, step)) = WORKFLOWS.iter().find(|(kind, _)| kind.as_str() == workflow.kind) {
                 let id = workflow.id;
-                active.entry(id).or_insert_with(|| tasks.spawn(run_to_end(state.clone(), id, *step)));
+                let work =
+                    || base_telemetry::in_cluster(workflow.cluster, run_to_end(state.clone(), id, *step));
+                active.entry(id).or_insert_with(|| tasks.spawn(work()));
             }
         }
         let _ = tokio::time::timeout(SEARCH_INTERVAL, changes.changed()).await;
@@ -164,7 +166,13 @@ async fn advance(
     let operation = state.db.operation(row.organization_id, id).await?.map(|stored| stored.operation);
     let Some(operation) = operation.filter(Operation::is_running) else { return Ok(StepOutcome::Ended) };
     let before = OperationProgress::running(operation.progress, operation.message.clone());
-    let result = step(state.clone(), WorkflowRun { operation, row, data: workflow.data }).await;
+
+    let span =
+        crate::operations::resume_trace(&state.db, workflow.cluster, Some(id), "advance operation").await;
+    let mut stepping = step(state.clone(), WorkflowRun { operation, row, data: workflow.data });
+    let result = span.scope(stepping.as_mut()).await;
+    drop(span);
+
     let progress = result.unwrap_or_else(|error| progress_after(&error, before.percent));
     if progress == before {
         return Ok(StepOutcome::Waiting);

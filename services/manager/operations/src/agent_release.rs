@@ -210,8 +210,10 @@ impl Rollout {
         let due: BTreeSet<ClusterId> = all.into_iter().filter(is_due).take(MAX_CLUSTERS_PER_STEP).collect();
 
         let rows = state.db.cluster_rows(&due).await?;
-        let queries: Vec<_> =
-            rows.into_iter().map(|row| advance(state, row.cluster, offer.clone())).collect();
+        let queries: Vec<_> = rows
+            .into_iter()
+            .map(|row| base_telemetry::in_cluster(row.cluster.id, advance(state, row.cluster, offer.clone())))
+            .collect();
         let outcomes: Vec<_> = stream::iter(queries).buffer_unordered(MAX_CONCURRENT_QUERIES).collect().await;
 
         for (id, outcome) in outcomes {

@@ -216,6 +216,7 @@ pub fn forget_deleted(state: &LifecycleState, only_deleting: bool) -> BoxFuture<
             if let Err(error) = forget_if_gone(&calls, organization, &volume).await {
                 let reason = error.response_parts().2;
                 tracing::warn!(
+                    %organization,
                     provider = volume.provider,
                     reason,
                     "failed to check retained volumes; will retry"

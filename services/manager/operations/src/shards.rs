@@ -189,11 +189,11 @@ fn start_steps(
         }
 
         let state = state.clone();
-        let task = tasks.spawn(async move {
+        let task = tasks.spawn(base_telemetry::in_cluster(id, async move {
             if let Err(error) = advance(&state, id).await {
-                tracing::warn!(cluster = %id, error = %base_error::chain(&error), "failed to record the state of a move");
+                tracing::warn!(error = %base_error::chain(&error), "failed to record the state of a move");
             }
-        });
+        }));
         entry.attempt = Some((task, now));
     }
 }

@@ -134,7 +134,11 @@ fn record_poll(party: Party, waited: Duration, duration: Duration) {
     CPU_WAIT.add(party, waited);
     CPU_TIME.add(party, duration);
     if duration >= LONG_POLL {
-        tracing::warn!(?party, ?duration, "a job used the CPU without yielding");
+        let organization = match party {
+            Party::Organization(id) | Party::SignUp(id) => Some(tracing::field::display(id)),
+            Party::System | Party::Account(_) | Party::Anonymous(_) => None,
+        };
+        tracing::warn!(organization, ?party, ?duration, "a job used the CPU without yielding");
     }
 }
 
@@ -150,9 +154,14 @@ pub async fn switch_to(party: Party) {
     }
 }
 
-/// Returns `work` as a new job of the running job's party. Use it for a task that a job spawns.
+/// Returns `work` as a new job of the running job's party, in its span and trace. Use it for a task that a job spawns.
 pub fn inherit<F: Future>(work: F) -> impl Future<Output = F::Output> + use<F> {
-    Job::new(Party::current()).run(work)
+    Job::new(Party::current()).run(base_telemetry::inherit(work))
+}
+
+/// Like [`inherit`], for a task that lasts as long as a stream. It leaves the trace, which would grow without limit.
+pub fn inherit_untraced<F: Future>(work: F) -> impl Future<Output = F::Output> + use<F> {
+    Job::new(Party::current()).run(tracing::Instrument::instrument(work, base_telemetry::current_span()))
 }
 
 /// Call this before waiting for a lock that all shares use. See [`SharedResourceGuard`].

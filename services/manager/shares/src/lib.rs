@@ -28,7 +28,7 @@ use base_ids::{OrgId, UserId};
 use base_net::eviction::client_network;
 
 pub use cpu::{compute, start_watchdog};
-pub use job::{Job, SharedResourceGuard, hold_shared_resource, inherit, switch_to};
+pub use job::{Job, SharedResourceGuard, hold_shared_resource, inherit, inherit_untraced, switch_to};
 pub use limiter::{ShareLimiter, SharePermit};
 pub use request::{RequestLimitError, limit_request};
 

@@ -259,12 +259,12 @@ impl RaftMember {
         tokio::spawn(async move {
             if let Err(error) = storage::save_checkpoint(&member.replica).await {
                 tracing::warn!(
-                    %tenant,
+                    cluster = %tenant,
                     error = %base_error::chain(&error),
                     "failed to write a checkpoint; the log keeps growing"
                 );
             } else if let Err(error) = member.shorten_log().await {
-                tracing::warn!(%tenant, error = %base_error::chain(&error), "failed to compact the log");
+                tracing::warn!(cluster = %tenant, error = %base_error::chain(&error), "failed to compact the log");
             } else {
                 // A burst of writes may have ended meanwhile, leaving another checkpoint due.
                 member.checkpoint_if_due();
@@ -344,7 +344,7 @@ impl RaftMember {
         let network = GroupNetwork(self.links.clone());
 
         let config = self.raft_config.clone();
-        let tasks = InstanceTasks::start();
+        let tasks = InstanceTasks::start(self.tenant());
         let starting = Box::pin(Raft::new(self.replica.id, config, network, store, machine));
         let raft = tasks.clone().enter(starting).await.map_err(|fatal| unavailable(fatal.to_string()))?;
 
@@ -581,7 +581,7 @@ impl RaftMember {
         let replica = self.replica.clone();
         if let Err(error) = crate::blocking::spawn(move || replica.retire()).await {
             tracing::error!(
-                tenant = %self.tenant(),
+                cluster = %self.tenant(),
                 error = %base_error::chain(&error),
                 "failed to wait for a running checkpoint"
             );
@@ -595,7 +595,7 @@ impl RaftMember {
         self.active_groups.mark_closed(self.tenant());
         if let Err(error) = open.raft.shutdown().await {
             tracing::error!(
-                tenant = %self.tenant(),
+                cluster = %self.tenant(),
                 error = %base_error::chain(&error),
                 "failed to stop Raft cleanly"
             );

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base_fair_cpu::TaskMultiplexer;
+use base_ids::ClusterId;
 use futures::channel::oneshot;
 use openraft::{AsyncRuntime, OptionalSend, TokioRuntime};
 
@@ -26,11 +27,11 @@ pub(crate) struct InstanceTasks {
 }
 
 impl InstanceTasks {
-    pub(crate) fn start() -> InstanceTasks {
+    pub(crate) fn start(cluster: ClusterId) -> InstanceTasks {
         let multiplexer = TaskMultiplexer::without_share();
         let (in_use, unused) = oneshot::channel();
         let running = multiplexer.clone();
-        tokio::spawn(async move { running.run(unused).await });
+        tokio::spawn(base_telemetry::in_cluster(cluster, async move { running.run(unused).await }));
         InstanceTasks { multiplexer, _in_use: Arc::new(in_use) }
     }
 

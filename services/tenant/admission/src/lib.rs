@@ -59,5 +59,6 @@ pub use policy::{MutatingAdmissionPolicy, ValidatingAdmissionPolicy};
 pub use quota::{QuotaEvaluator, is_ignored_by_quota};
 pub use reinvocation::ReinvocationContext;
 pub use webhook::{
-    MutatingAdmissionWebhook, ValidatingAdmissionWebhook, WebhookMetrics, client_error_message,
+    BadWebhookCall, MutatingAdmissionWebhook, ValidatingAdmissionWebhook, WebhookMetrics, WebhookSource,
+    call_with_span, client_error_message,
 };

@@ -89,8 +89,6 @@ deref_to_fields!(ControlPlane => ControlPlaneFields);
 /// The fields of [`ControlPlane`].
 pub struct ControlPlaneFields {
     pub(crate) tenant: ClusterId,
-    /// The tenant ID as a string, for spans and logs. Formatting a UUID on every request would be measurable.
-    pub(crate) tenant_text: Arc<str>,
     pub(crate) registry: Arc<Registry>,
     pub(crate) authenticator: Authenticator,
     /// Makes long-running requests check their credentials again.
@@ -215,7 +213,6 @@ impl ControlPlane {
             Authenticator::new(&pki, group.space().clone(), clock.clone()).map_err(StartError::Keys)?;
         let plane = Arc::new(ControlPlane(Opaque::new(ControlPlaneFields {
             tenant,
-            tenant_text: tenant.to_string().into(),
             registry,
             authenticator,
             revocations_changed: watch::Sender::new(()),

@@ -18,7 +18,7 @@ use api_kinds::FeatureGate;
 use api_machinery::{Status, steps, truncate_text};
 use base_fair_cpu::{end_stage, work_limit};
 use base_net::deferred_auth::REJECTED_CERTIFICATE;
-use base_telemetry::{CallerTrust, LazySpan};
+use base_telemetry::{LazySpan, SPAN_TARGET, TraceSpan};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use http::header::{ACCEPT, ACCEPT_ENCODING, CACHE_CONTROL, CONTENT_TYPE, DATE, USER_AGENT};
@@ -105,6 +105,11 @@ pub async fn handle(plane: Arc<ControlPlane>, peer: PeerCertificates, request: R
     let system_client = system_client(header_str(&request, &USER_AGENT));
     let error_format = accept.choose_for_error();
     let span = request_span(&plane, &request, &info, &request_id);
+    let trace = TraceSpan::request(request.headers());
+    if trace.is_recording() {
+        trace.rename(labels.span_name());
+        describe_request(&trace, &plane, &request, &info, &request_id);
+    }
     let warnings = WarningRecorder::default();
 
     let annotations = AuditAnnotations::default();
@@ -129,7 +134,7 @@ pub async fn handle(plane: Arc<ControlPlane>, peer: PeerCertificates, request: R
         let outputs = (&mut delivery, &mut audit);
         // Pinned in place, because each wrapper would copy it.
         let work = pin!(process(plane.clone(), peer, parsed, span, &mut classification, &mut meter, outputs));
-        AssertUnwindSafe(work).catch_unwind().await
+        AssertUnwindSafe(trace.scope(work)).catch_unwind().await
     };
     if is_write && matches!(outcome, Ok(Ok(_))) {
         end_stage().await;
@@ -181,9 +186,7 @@ pub async fn handle(plane: Arc<ControlPlane>, peer: PeerCertificates, request: R
     if let Some(audit) = audit {
         response = audit.finish(response);
     }
-    if let Some(span) = span.get() {
-        base_telemetry::record_response(span, code, || labels.span_name());
-    }
+    trace.set_status_code(code);
     if matches!(labels.verb, "GET" | "LIST") {
         response = with_size_metric(&plane, &series, response);
     }
@@ -201,14 +204,29 @@ pub async fn handle(plane: Arc<ControlPlane>, peer: PeerCertificates, request: R
 }
 
 fn request_span(plane: &ControlPlane, request: &Request, info: &RequestInfo, id: &Arc<str>) -> LazySpan {
-    let tenant = plane.tenant_text.clone();
-    let id = id.clone();
+    let cluster = plane.tenant;
+    let request_id = id.clone();
     let address = client_address(request.extensions());
     let [verb, path] = [&info.verb, &info.path].map(|text| truncate_text(text, MAX_LOGGED_BYTES).to_string());
     LazySpan::new(move || {
         let address = address.map(tracing::field::display);
-        tracing::info_span!("request", %tenant, %id, %verb, %path, client.address = address, otel.kind = "server")
+        tracing::info_span!(target: SPAN_TARGET, "request", %cluster, %request_id, %verb, %path, client.address = address)
     })
+}
+
+/// Sets the attributes of a request's span in its trace.
+fn describe_request(span: &TraceSpan, plane: &ControlPlane, request: &Request, info: &RequestInfo, id: &str) {
+    span.set("cluster", &plane.tenant);
+    span.set("request_id", &id);
+    span.set_method(request.method());
+    span.set("url.scheme", &"https");
+    if let Some(address) = client_address(request.extensions()) {
+        span.set("client.address", &address);
+    }
+
+    // The rest of a proxied path belongs to the tenant's application, and may contain a secret.
+    let path = info.path.find("/proxy/").map_or(&*info.path, |start| &info.path[..start + "/proxy".len()]);
+    span.set("url.path", &truncate_text(path, MAX_LOGGED_BYTES));
 }
 
 struct ParsedRequest {
@@ -270,11 +288,6 @@ async fn process(
         (user, chain, timeout)
     };
     meter.set_user(&user.name);
-    let headers = parsed.request.headers();
-    let header = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
-    if let Some(span) = span.get() {
-        base_telemetry::continue_trace(span, header, trace_trust(&user));
-    }
 
     let is_mounted_stream =
         mount_for(&plane, &parsed.info).is_some_and(|mount| mount.is_long_running(&parsed.info.path));
@@ -332,13 +345,6 @@ fn set_origins(plane: &ControlPlane, user: &mut UserInfo, chain: &CredentialChai
     }
 }
 
-/// Decides whether to continue the caller's trace. As in upstream's `WithTracing` filter, only these groups
-/// are trusted, because the caller's trace context also controls sampling.
-fn trace_trust(user: &UserInfo) -> CallerTrust {
-    let trusted = |group: &String| group == UserInfo::MASTERS || group == "system:monitoring";
-    if user.groups.iter().any(trusted) { CallerTrust::Trusted } else { CallerTrust::Untrusted }
-}
-
 async fn serve(
     plane: Arc<ControlPlane>,
     parsed: ParsedRequest,
@@ -374,6 +380,7 @@ async fn serve(
     } else {
         let width = flowcontrol::estimate_width(&plane.registry, &info, &query);
         let waiting = plane.metrics.waiting(request.method());
+        let _span = TraceSpan::step("flow control");
         match plane.flow_control.enter(&user, &info, width, request_timeout / 4, classification).await {
             Ok(seat) => {
                 drop(waiting);
@@ -408,8 +415,10 @@ async fn serve(
     if can_create_credential(&info) {
         set_origins(&plane, &mut user, &chain);
     }
+    let authorizing = TraceSpan::step("authorize");
     limit_authorization(|| plane.authorizer.require(&user, &access))
         .inspect_err(|_| annotations.add(audit::DECISION, "forbid"))?;
+    drop(authorizing);
     // Reads run in one poll, so that a burst of them needs only one seat.
     if !request.method().is_safe() {
         end_stage().await;
@@ -495,6 +504,7 @@ async fn serve(
 
 /// Waits until this replica has applied every acknowledged write. Returns what is left of `timeout`.
 async fn catch_up(plane: &ControlPlane, timeout: Duration) -> Result<Duration, Status> {
+    let _span = TraceSpan::step("catch up");
     let deadline = Instant::now() + timeout;
     tokio::time::timeout_at(deadline, plane.registry.read_barrier())
         .await

@@ -247,6 +247,7 @@ impl Registry {
         ctx: &RequestContext,
         command: WriteCommand,
     ) -> Result<Vec<AppliedOp>, WriteError> {
+        let _span = base_telemetry::TraceSpan::step("commit");
         let applied = self.group.write(command).await?;
         if let Some(first) = applied.first() {
             ctx.annotations.add_revision(first.revision.0);

@@ -56,10 +56,14 @@ impl CloudControllerState {
 
     /// Passes a changed assignment to the controllers.
     pub(crate) fn reassign(&self, assignment: &ClusterAssignment) {
+        let desired = desired_state(assignment);
+        if self.desired.borrow().pools != desired.pools {
+            self.control.trace_next_change();
+        }
+
         // The revision changes first, so that a new pool is never created in the previous account.
         let revision = assignment.directives.cloud.accounts_revision;
         self.accounts_revision.send_if_modified(|current| std::mem::replace(current, revision) != revision);
-        let desired = desired_state(assignment);
         self.desired.send_if_modified(|current| {
             let changed = *current != desired;
             *current = desired;
@@ -148,6 +152,7 @@ impl CloudControllerState {
     ) -> Result<DrainClusterResponse, LedgerError> {
         let ledger = RaftLedger { group: group.clone(), clock: clock.clone(), term };
         ledger.start_drain(generation).await?;
+        self.control.trace_next_change();
         self.control.drain();
         let mut status = self.control.status();
 

@@ -112,7 +112,7 @@ impl CellState {
         let canaries = self.replicas.select(|id, _| id.is_canary().then_some(id));
         for id in canaries {
             if let Err(error) = self.remove(id).await {
-                tracing::warn!(error = %base_error::chain(&error), "failed to delete the canary");
+                tracing::warn!(cluster = %id, error = %base_error::chain(&error), "failed to delete the canary");
             }
         }
     }

@@ -211,13 +211,14 @@ async fn open_cluster(
     }
     let _ = late_hosted.set(Arc::downgrade(&hosted) as Weak<dyn OpenCluster>);
     hosted.tasks.spawn(signing_keys::follow(hosted.clone()));
-    hosted.tasks.spawn(run_leader_loops(
+    let leader_loops = run_leader_loops(
         hosted.clone(),
         cell.id.to_string(),
         cell.clock.clone(),
         cell.stagger.clone(),
         cell.metrics.clone(),
         cell.crash_loop_backoff(),
-    ));
+    );
+    hosted.tasks.spawn(base_telemetry::in_cluster(id, leader_loops));
     Ok(hosted)
 }

@@ -139,11 +139,12 @@ impl CellState {
         }
         let shared = self.clone();
         // Run in a separate task, so that the wake completes even if the caller is canceled.
-        let waking = tokio::spawn(async move {
+        let waking = tokio::spawn(base_telemetry::in_cluster(id, async move {
             let cluster_lock = shared.cluster_lock(id);
             let _guard = cluster_lock.lock().await;
             shared.get_or_wake_locked(id).await.map(|_| shared.enter(id))
-        });
+        }));
+        let _span = base_telemetry::TraceSpan::step("wake cluster");
         waking.await.map_err(|_| store_raft::HostError::Closed)?
     }
 

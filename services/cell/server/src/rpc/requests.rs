@@ -32,7 +32,7 @@ use crate::lifecycle::keys;
 use crate::maintenance::metrics;
 use crate::replicas::access::AccessRules;
 use crate::rpc::reports::replica_reports;
-use crate::rpc::service::{CellService, parse_cluster_id};
+use crate::rpc::service::{CellService, parse_cluster_id, parse_cursor};
 use crate::rpc::{descriptors, health, management, queries, quota, usage};
 
 /// Maximum lifetime of a cluster credential.
@@ -330,7 +330,7 @@ impl Cell for CellService {
         &self,
         request: Request<RewrapKeysRequest>,
     ) -> Result<Response<RewrapKeysResponse>, Status> {
-        let after = request.into_inner().after.as_deref().map(parse_cluster_id).transpose()?;
+        let after = request.into_inner().after.as_deref().map(parse_cursor).transpose()?;
         keys::rewrap(&self.0, after).await.map(Response::new)
     }
 

@@ -36,6 +36,7 @@ pub(crate) fn serve(
         // Close the streams of a cell or manager whose machine went down.
         .http2_keepalive_interval(Some(KEEP_ALIVE))
         .http2_keepalive_timeout(Some(KEEP_ALIVE))
+        .layer(base_telemetry::TracedServerLayer)
         .add_service(PeerService::server(shared.clone()))
         .add_service(InterceptedService::new(backup_objects, managers_only))
         .add_service(MembershipServer::with_interceptor(MembershipService(shared.clone()), managers_only))

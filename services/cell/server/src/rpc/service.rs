@@ -43,6 +43,12 @@ impl CellService {
     }
 }
 
+/// Parses the ID of the cluster that a call is about, and adds it to the call's log lines and trace.
 pub(crate) fn parse_cluster_id(text: &str) -> Result<ClusterId, Status> {
+    parse_cursor(text).inspect(|id| base_telemetry::record_cluster(*id))
+}
+
+/// Parses the ID after which a call about many clusters continues.
+pub(crate) fn parse_cursor(text: &str) -> Result<ClusterId, Status> {
     text.parse().map_err(|error: base_ids::ParseIdError| Status::invalid_argument(error.to_string()))
 }

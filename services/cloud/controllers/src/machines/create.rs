@@ -27,6 +27,7 @@ const JOIN_TOKEN_REUSE_PERIOD: Duration = Duration::from_secs(20 * 60);
 /// Revokes the join token of a machine that has joined. Runs once per leadership term, because the machine
 /// may have joined under an earlier leader.
 pub(super) async fn revoke_join_token(context: &CloudContext, entry: &LedgerEntry) -> JobOutcome {
+    context.state.lock().boot_spans.remove(&entry.token);
     if context.state.lock().joined.contains(&entry.token) {
         return JobOutcome::done();
     }
@@ -38,6 +39,15 @@ pub(super) async fn revoke_join_token(context: &CloudContext, entry: &LedgerEntr
             JobOutcome::done()
         }
         Err(reason) => JobOutcome::failed(reason),
+    }
+}
+
+/// Starts the step of the current trace that lasts until the machine is a Ready node.
+fn start_boot_span(context: &CloudContext, entry: &LedgerEntry) {
+    let span = base_telemetry::TraceSpan::step("boot and join");
+    if span.is_recording() {
+        span.set("k8s.node.name", &entry.name());
+        context.state.lock().boot_spans.insert(entry.token.clone(), span);
     }
 }
 
@@ -104,7 +114,10 @@ pub(super) async fn create(context: &CloudContext, entry: &LedgerEntry) -> JobOu
     let was_uncreated =
         std::mem::take(&mut context.state.lock().history.machine_mut(&entry.token).is_uncreated);
     let error = match create_at_provider(&cloud, &spec).await {
-        Ok(machine) => return record_created(context, entry, pool.id, machine).await,
+        Ok(machine) => {
+            start_boot_span(context, entry);
+            return record_created(context, entry, pool.id, machine).await;
+        }
         Err(error) => error,
     };
 

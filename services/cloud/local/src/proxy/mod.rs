@@ -17,7 +17,9 @@ use std::sync::atomic::{AtomicBool, AtomicU16, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use base_ids::ClusterId;
 use base_net::tasks::TaskGroup;
+use base_telemetry::in_cluster;
 use cloud_interface::{HealthCheck, LoadBalancerOptions, LoadBalancerSpec, LoadBalancerTarget, Protocol};
 use node_network::Subnet;
 use tokio::net::{TcpListener, UdpSocket};
@@ -104,6 +106,7 @@ struct ActiveListener {
 }
 
 pub(crate) struct L4Proxy {
+    cluster: ClusterId,
     certificate_dir: PathBuf,
     shared: Arc<ProxyState>,
     listening: HashMap<(u16, Protocol), ActiveListener>,
@@ -113,7 +116,7 @@ pub(crate) struct L4Proxy {
 }
 
 impl L4Proxy {
-    pub(crate) fn new(certificate_dir: PathBuf, tasks: &TaskGroup) -> L4Proxy {
+    pub(crate) fn new(cluster: ClusterId, certificate_dir: PathBuf, tasks: &TaskGroup) -> L4Proxy {
         let placeholder_check = HealthCheck {
             port: 1,
             http_path: None,
@@ -136,7 +139,7 @@ impl L4Proxy {
         });
         let tasks = tasks.child();
         tasks.spawn(health::run(shared.clone()));
-        L4Proxy { certificate_dir, shared, listening: HashMap::new(), removed: Vec::new(), tasks }
+        L4Proxy { cluster, certificate_dir, shared, listening: HashMap::new(), removed: Vec::new(), tasks }
     }
 
     /// Returns the former targets that still have TCP connections.
@@ -216,11 +219,14 @@ impl L4Proxy {
         match protocol {
             Protocol::Tcp => {
                 let listener = TcpListener::bind(address).await?;
-                tasks.spawn(tcp::run(listener, target_port, shared, self.tasks.clone()));
+                tasks.spawn(in_cluster(
+                    self.cluster,
+                    tcp::run(listener, target_port, shared, self.tasks.clone()),
+                ));
             }
             Protocol::Udp => {
                 let socket = UdpSocket::bind(address).await?;
-                tasks.spawn(udp::run(socket, target_port, shared, tasks.clone()));
+                tasks.spawn(in_cluster(self.cluster, udp::run(socket, target_port, shared, tasks.clone())));
             }
         }
         Ok(ActiveListener { node_port, tasks })

@@ -52,6 +52,11 @@ pub(crate) fn request_headers(original: &HeaderMap, token: &str) -> HeaderMap {
         value.set_sensitive(true);
         headers.insert(header::AUTHORIZATION, value);
     }
+    // The cluster's trace links to this one.
+    let trace = base_telemetry::TraceParent::current();
+    if let Some(value) = trace.and_then(|trace| HeaderValue::try_from(trace.to_string()).ok()) {
+        headers.insert("traceparent", value);
+    }
     headers
 }
 

@@ -289,6 +289,7 @@ async fn check_caller(
             let cluster = stored_cluster
                 .filter(|cluster| caller.only_cluster.is_none_or(|allowed_id| allowed_id == cluster.id))
                 .ok_or(ApiError::NotFound("cluster"))?;
+            base_telemetry::record_cluster(cluster.id);
 
             let context = OrganizationContext { caller, organization, role };
             Ok(AccessGrant::Cluster(Box::new(check_cluster(state, context, cluster, required).await?)))
@@ -385,10 +386,12 @@ async fn visible_organization(
     let name: Slug = name.parse().map_err(|_| missing())?;
     caller.require_sign_in(&name)?;
     if let Some((organization, role)) = caller.membership(&name) {
+        base_telemetry::record_organization(organization.id);
         return Ok((organization.clone(), *role));
     }
     let role = caller.role_in(&name).ok_or_else(missing)?;
     let organization = state.db.organization(&name).await?.ok_or_else(missing)?;
+    base_telemetry::record_organization(organization.id);
     Ok((organization, role))
 }
 

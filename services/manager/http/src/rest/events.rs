@@ -19,7 +19,7 @@ use manager_core::problem::ApiError;
 use manager_db::DbError;
 use manager_identity::auth;
 use manager_lifecycle::{LifecycleState, observe};
-use manager_shares::{Party, inherit};
+use manager_shares::{Party, inherit_untraced};
 use serde::Serialize;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -71,7 +71,7 @@ pub(super) async fn watch(
     let (sender, receiver) = mpsc::channel::<QueuedMessage>(QUEUE_CAPACITY);
     let state = state.0.clone();
     let stop = state.tasks.stopping();
-    tokio::spawn(inherit(async move {
+    tokio::spawn(inherit_untraced(async move {
         tokio::select! {
             () = stop.cancelled() => {}
             () = sender.closed() => {}

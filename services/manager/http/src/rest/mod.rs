@@ -40,6 +40,7 @@ pub mod idempotency;
 mod key_rotation;
 mod machines;
 mod node_binary;
+mod observe;
 pub mod openapi;
 mod operations;
 mod operator_grants;
@@ -101,7 +102,6 @@ use tokio::sync::Semaphore;
 use tower::ServiceExt;
 
 use crate::limits::{MAX_CONNECTIONS, RestConnection};
-use crate::metrics::RequestLabels;
 use crate::{ApiState, HttpState, https};
 
 /// Maximum request body size. Every body in this API has only a few fields.
@@ -380,25 +380,6 @@ async fn charge_response(request: Request, next: Next) -> Response {
         Ok(bytes) => Response::from_parts(parts, axum::body::Body::from(account.hold(bytes))),
         Err(error) => ApiError::Internal(Box::new(error)).into_response(),
     }
-}
-
-/// Counts and logs each request by route pattern. Paths are not used because they contain names.
-async fn observe(state: State<Arc<HttpState>>, request: Request, next: Next) -> Response {
-    // A client can send any method name, and each would create a new metric series.
-    let method = match request.method().as_str() {
-        standard @ ("GET" | "HEAD" | "POST" | "PUT" | "PATCH" | "DELETE" | "OPTIONS") => standard.to_owned(),
-        _ => "other".to_owned(),
-    };
-    let route = request
-        .extensions()
-        .get::<axum::extract::MatchedPath>()
-        .map_or_else(|| "none".to_owned(), |path| path.as_str().to_owned());
-    let started = std::time::Instant::now();
-    let response = next.run(request).await;
-    let code = response.status().as_u16();
-    tracing::debug!(%method, %route, code, "request");
-    state.metrics.record(&RequestLabels { method, route, code }, started.elapsed());
-    response
 }
 
 #[cfg(test)]

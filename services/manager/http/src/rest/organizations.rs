@@ -100,7 +100,7 @@ pub(super) async fn release(
     ctx: OrganizationContext,
 ) -> ApiResult<Json<Organization>> {
     isolation::release_deleted_clusters(&state, ctx.organization.id).await?;
-    tracing::info!(organization = %ctx.organization.name, by = ctx.caller.name(), "deleted clusters were released from quarantine");
+    tracing::info!(by = ctx.caller.name(), "deleted clusters were released from quarantine");
     Ok(Json(ctx.organization))
 }
 

@@ -16,7 +16,7 @@ use manager_core::problem::ApiError;
 use manager_identity::auth;
 use manager_identity::cluster_access::{kubernetes_groups, require_grant};
 use manager_lifecycle::cell_calls;
-use manager_shares::{Party, inherit};
+use manager_shares::{Party, inherit, inherit_untraced};
 use tokio::task::JoinSet;
 
 use super::ApiResult;
@@ -99,7 +99,7 @@ pub(super) async fn forward(
     // database connection. Dropping the set aborts the task.
     let mut access_check = JoinSet::new();
     let manager = state.0.clone();
-    access_check.spawn(inherit(async move {
+    access_check.spawn(inherit_untraced(async move {
         auth::access_ended(&manager, &ctx.caller, &ctx.organization.name, ctx.role, Some(ctx.cluster.id))
             .await;
     }));

@@ -17,6 +17,7 @@ use fleet_rpc::{ChangeMembershipRequest, GetMembershipRequest};
 use manager_db::{CellRow, DbError, OperationProgress, ReplicaPlacement};
 use manager_lifecycle::cells::CellChannel;
 use manager_lifecycle::driver::{DriveError, drive_soon};
+use manager_lifecycle::operations::resume_trace;
 use manager_lifecycle::replication::{self, maintenance, membership_client};
 use manager_lifecycle::{cell_resync, routing};
 
@@ -44,7 +45,8 @@ pub(super) async fn run(state: &Arc<OperationsState>, cluster: ClusterId) {
                     // Do not wait: one of the cluster's cells may be dead.
                     drop(drive_soon(&state.lifecycle, cluster));
                 }
-                step(state, &placement).await
+                let span = resume_trace(&state.db, cluster, None, "change replicas").await;
+                span.scope(std::pin::pin!(step(state, &placement))).await
             }
             Ok(_) => return,
             Err(error) => Err(error.into()),
@@ -53,7 +55,6 @@ pub(super) async fn run(state: &Arc<OperationsState>, cluster: ClusterId) {
         state.changes.notify();
         if let Err(error) = outcome {
             tracing::info!(
-                %cluster,
                 error = %base_error::chain(&error),
                 "failed to change replicas; will retry"
             );

@@ -134,10 +134,10 @@ impl Reconciler {
             let (_, since) = self.running.entry(placement.cluster).or_insert_with(|| {
                 let state = state.clone();
                 let cluster = placement.cluster;
-                let task = self.tasks.spawn(async move {
+                let task = self.tasks.spawn(base_telemetry::in_cluster(cluster, async move {
                     change::run(&state, cluster).await;
                     state.replication.wake.notify_one();
-                });
+                }));
                 (task.id(), Instant::now())
             });
             // A change that waits for an unreachable cell must not hold up the others.

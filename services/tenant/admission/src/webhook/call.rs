@@ -1,10 +1,11 @@
 //! Makes one call to one webhook and classifies its failures.
 
 use api_machinery::{Document, Status};
+use base_telemetry::TraceSpan;
 use bytes::Bytes;
 use http::header::{ACCEPT, CONTENT_TYPE, LOCATION, USER_AGENT};
 use serde_json::Value;
-use tenant_outbound::{CallLimits, Outbound};
+use tenant_outbound::{CallLimits, Destination, Outbound, OutboundError};
 use tokio::time::Instant;
 
 use super::hook::ParsedWebhook;
@@ -105,7 +106,7 @@ pub(crate) async fn call(
         .map_err(|cause| failed(&cause))?;
 
     let limits = CallLimits { timeout, response_bytes: MAX_RESPONSE_BYTES };
-    let response = match outbound.call(destination, request, limits).await {
+    let response = match call_with_span(outbound, &hook.name, destination, request, limits).await {
         Ok(response) => {
             permit.record_response();
             response
@@ -151,6 +152,31 @@ pub(crate) async fn call(
         Some(status) => Err(WebhookError::Denied(Box::new(status))),
         None => Ok(result.patch),
     }
+}
+
+/// Sends `request` to the webhook `name` as a step of the current trace, which the webhook can continue.
+///
+/// # Errors
+/// Those of [`Outbound::call`].
+pub async fn call_with_span(
+    outbound: &dyn Outbound,
+    name: &str,
+    destination: &Destination,
+    mut request: http::Request<Bytes>,
+    limits: CallLimits,
+) -> Result<http::Response<Bytes>, OutboundError> {
+    // The span has no URL, because a webhook's path often contains its secret.
+    let span = TraceSpan::call("POST webhook");
+    span.set_method(request.method());
+    span.set("webhook", &name);
+    span.inject(request.headers_mut());
+
+    let result = outbound.call(destination, request, limits).await;
+    match &result {
+        Ok(response) => span.set_status_code(response.status().as_u16()),
+        Err(cause) => span.fail(if cause.is_timeout() { "timeout" } else { "_OTHER" }),
+    }
+    result
 }
 
 /// Returns the error message that upstream's client produces for an unsuccessful HTTP response.

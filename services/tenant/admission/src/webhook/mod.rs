@@ -37,8 +37,9 @@ use call::{WebhookError, call};
 use hook::{ParsedWebhook, parse_all};
 use metrics::CallInfo;
 
-pub use call::client_error_message;
+pub use call::{call_with_span, client_error_message};
 pub use metrics::WebhookMetrics;
+pub use problems::{BadWebhookCall, WebhookSource};
 pub(crate) use review::user_info;
 
 const MUTATING: Gvr = Gvr::new("admissionregistration.k8s.io", "v1", "mutatingwebhookconfigurations");

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use http::header::{ACCEPT, CONTENT_TYPE};
 use http::{Method, Request};
 use serde_json::{Map, Value, json};
-use tenant_admission::client_error_message;
+use tenant_admission::{call_with_span, client_error_message};
 use tenant_outbound::{CallLimits, Destination};
 use uuid::Uuid;
 
@@ -92,7 +92,7 @@ impl Registry {
             .map_err(|cause| format!("{error_prefix}: {cause}"))?;
 
         let limits = CallLimits { timeout: TIMEOUT, response_bytes: MAX_RESPONSE_BYTES };
-        let response = outbound.call(&destination, request, limits).await;
+        let response = call_with_span(&**outbound, "conversion", &destination, request, limits).await;
         let response = response.map_err(|cause| format!("{error_prefix}: {cause}"))?;
         if !response.status().is_success() {
             return Err(client_error_message(&response));
