@@ -135,7 +135,7 @@ await runArea(({ page, url, apply, open, sidebar, inNarrowWindow, checkPage }) =
             id: `id-${index}`,
             name: `cluster-${index}`,
             state: "ready",
-            activity: index % 100 === 0 ? "active" : "hibernated",
+            health: { state: index % 100 === 0 ? "healthy" : "hibernated" },
             kubernetes_version: index % 200 === 0 ? "v1.35.0" : "v1.36.0",
             replicas: 3,
             labels: { team: index === 7777 ? HOSTILE : "shop" },
@@ -158,7 +158,7 @@ await runArea(({ page, url, apply, open, sidebar, inNarrowWindow, checkPage }) =
         await field(page, "Filter Clusters").fill("onerror");
         await row(page, "Clusters", "cluster-7777").getByText(HOSTILE).waitFor();
         await field(page, "Filter Clusters").fill("");
-        await choose(page, "State", "active");
+        await choose(page, "Health", "healthy");
         await page.getByText("100 items", { exact: true }).waitFor();
         await choose(page, "Version", "v1.35.0");
         await page.getByText("50 items", { exact: true }).waitFor();

@@ -72,7 +72,7 @@ function journey({ browser, watched, directory, kubectl }) {
       async () => {
         await field(page, "Password").fill(password);
         await page.keyboard.press("Enter");
-        await row(page, "Clusters", "demo").getByText("ready").waitFor();
+        await row(page, "Clusters", "demo").getByText("healthy").waitFor();
         assert.equal(new URL(page.url()).pathname, "/o/demo/clusters");
         const cookies = await first.context.cookies(url);
         const session = cookies.find((one) => one.name === "__Host-roadstead");
@@ -95,7 +95,7 @@ function journey({ browser, watched, directory, kubectl }) {
         await toggle(other.page, "IPv6 in addition to IPv4").click();
         await button(other.page, "Create").click();
         await row(page, "Clusters", "blue").waitFor();
-        await row(page, "Clusters", "blue").getByText("ready").waitFor();
+        await row(page, "Clusters", "blue").getByText("healthy").waitFor();
         await clusterOpened(other.page, "blue");
         await checkPage("clusters-live");
         await other.context.close();

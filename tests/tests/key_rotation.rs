@@ -43,10 +43,17 @@ fn fetch(fleet: &TestFleet, url: &str) -> Result<Value> {
 }
 
 fn status_shows_one_unready_node(fleet: &TestFleet) -> Result<()> {
+    let wait = base_poll::Wait::up_to(Duration::from_secs(60));
+    wait.blocking_until(
+        "the node to be counted",
+        || fleet.cli("cluster list"),
+        |list| list.contains("NodeNotReady"),
+    )?;
+
     let output = fleet.cli("cluster get demo -o wide")?;
     let words = output.split_whitespace().collect::<Vec<_>>().join(" ");
     for expected in [
-        "Health: 1 problem",
+        "Health: degraded Reason: NodeNotReady: 1 node is not Ready",
         "Nodes: 0 of 1 Ready",
         "Control plane: 1 replica in local",
         // Each cluster has a loopback address of its own.

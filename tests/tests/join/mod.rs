@@ -234,6 +234,14 @@ fn check_rejected_joins(
         ensure!(!data.exists(), "a directory was left behind: {context}");
     }
 
+    // The cluster knows the expired token, the unknown one and the one with a wrong secret.
+    let status = fleet.cli("cluster get demo -o json")?;
+    let status: serde_json::Value = serde_json::from_str(&status)?;
+    let rejected = status["status"]["rejected_joins"].to_string();
+    for token_id in [id.as_str(), "zzzzzz", &valid.value("--token")?[..6]] {
+        ensure!(rejected.contains(token_id), "{token_id} is not among {rejected}");
+    }
+
     ensure!(requests()? == before, "certificate requests were left behind:\n{}", kubectl.ok("get csr")?);
     let nodes = kubectl.ok("get nodes -o name")?;
     ensure!(nodes.trim() == "node/node-1", "{nodes}");

@@ -198,21 +198,24 @@ impl CellState {
         set_aside_directory(&self.store, id)
     }
 
-    /// Returns the frontend for a cluster that is being opened: the one that it has, or a new one.
+    /// Returns the frontend of a cluster that is open or hibernated.
+    pub(crate) fn frontend(&self, id: ClusterId) -> Option<ClusterFrontend> {
+        match self.cluster(id) {
+            Some(hosted) => Some(hosted.frontend.clone()),
+            None => self.hibernated_cluster(id).map(|hibernated_cluster| hibernated_cluster.frontend.clone()),
+        }
+    }
+
+    /// Returns the frontend for a cluster that is being opened: the one that it has, or a new one. An open cluster is
+    /// reopened when its quarantine begins or ends.
     pub(crate) fn frontend_for(&self, id: ClusterId) -> ClusterFrontend {
-        // A cluster is reopened when its quarantine begins or ends.
-        if let Some(hosted) = self.cluster(id) {
-            return hosted.frontend.clone();
-        }
-        match self.hibernated_cluster(id) {
-            Some(hibernated_cluster) => hibernated_cluster.frontend.clone(),
-            None => ClusterFrontend {
-                share: self.memory.share(id),
-                stop: self.clients.cluster_stop_token(),
-                policy: Arc::default(),
-                unauthenticated: EvictingPool::new(self.memory.max_unauthenticated_connections()),
-            },
-        }
+        self.frontend(id).unwrap_or_else(|| ClusterFrontend {
+            share: self.memory.share(id),
+            stop: self.clients.cluster_stop_token(),
+            policy: Arc::default(),
+            rejected_joins: Arc::default(),
+            unauthenticated: EvictingPool::new(self.memory.max_unauthenticated_connections()),
+        })
     }
 
     /// Returns the cluster if it is open, with a guard that keeps it open.

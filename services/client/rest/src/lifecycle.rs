@@ -5,6 +5,7 @@ use fleet_model::boot_log::BootLog;
 use fleet_model::cluster_status::ClusterStatus;
 use fleet_model::defaults::Defaults;
 use fleet_model::dry_run::{ChangeImpact, DryRun};
+use fleet_model::incident::{Incident, IncidentFilter};
 use fleet_model::node_revocation::RevokeNode;
 use fleet_model::permissions::Permissions;
 use fleet_model::{
@@ -56,12 +57,34 @@ impl ManagerClient {
         self.post(&format!("/api/v1/organizations/{org}/clusters"), Some(request)).await
     }
     pub async fn clusters(&self, org: &Slug) -> Result<Vec<Cluster>> {
-        self.select_clusters(org, None).await
+        self.select_clusters(org, None, None).await
     }
-    /// Lists the clusters that match a label selector.
-    pub async fn select_clusters(&self, org: &Slug, selector: Option<String>) -> Result<Vec<Cluster>> {
+    /// Lists the clusters that match a label selector and have a health state.
+    pub async fn select_clusters(
+        &self,
+        org: &Slug,
+        selector: Option<String>,
+        health: Option<String>,
+    ) -> Result<Vec<Cluster>> {
         let path = format!("/api/v1/organizations/{org}/clusters");
-        self.all_pages(&with_query(&path, &[("label_selector", selector)])).await
+        self.all_pages(&with_query(&path, &[("label_selector", selector), ("health", health)])).await
+    }
+    /// Lists a cluster's incidents, newest first.
+    pub async fn cluster_incidents(
+        &self,
+        org: &Slug,
+        cluster: impl Into<ClusterRef>,
+    ) -> Result<Vec<Incident>> {
+        self.all_pages(&format!("{}/incidents", cluster_path(org, cluster))).await
+    }
+    /// Lists the fleet's incidents, newest first.
+    pub async fn fleet_incidents(&self, filter: &IncidentFilter) -> Result<Vec<Incident>> {
+        let query = [
+            ("cluster", filter.cluster.map(|id| id.to_string())),
+            ("organization", filter.organization.as_ref().map(Slug::to_string)),
+            ("cell", filter.cell.as_ref().map(Slug::to_string)),
+        ];
+        self.all_pages(&with_query("/api/v1/fleet/incidents", &query)).await
     }
     pub async fn cluster(&self, org: &Slug, cluster: impl Into<ClusterRef>) -> Result<Cluster> {
         self.get(&cluster_path(org, cluster)).await

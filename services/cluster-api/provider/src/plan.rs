@@ -264,10 +264,8 @@ pub(crate) fn obstacle_to_serving(cluster: &FleetCluster) -> Option<String> {
     if cluster.state != ClusterState::Ready {
         return Some(format!("The cluster's state is {}.", cluster.state.as_str()));
     }
-    if cluster.hibernation.is_some() {
-        return Some("The cluster was hibernated manually. Wake it to continue.".to_owned());
-    }
-    cluster.unavailable.as_ref().map(|reason| format!("The cluster is unavailable: {reason}"))
+    let health = &cluster.health;
+    health.is_stopped().then(|| format!("The cluster is {}: {}.", health.state.as_str(), health.message))
 }
 
 fn desired_version(resource: &RoadsteadControlPlane) -> Result<KubernetesVersion, Problem> {

@@ -4,6 +4,7 @@
 //! that it cannot finish, and `Paused` is true while it may do none.
 
 use fleet_model::Cluster as FleetCluster;
+use fleet_model::cluster_health::HealthReason;
 use fleet_model::cluster_upgrade::KubernetesVersion;
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
@@ -60,9 +61,15 @@ pub fn compute(
     set(PAUSED, "False", "NotPaused", "");
     set(RECONCILED, if reason == RECONCILED { "True" } else { "False" }, &reason, message);
 
+    // The fleet's reason and message are passed on as they are.
+    let health = cluster.map(|cluster| cluster.health.clone()).unwrap_or_default();
+    let reason_or = |default| health.reason.map_or(default, HealthReason::as_str);
     match cluster.map(obstacle_to_serving) {
-        Some(Some(obstacle)) => set(AVAILABLE, "False", "NotServing", &obstacle),
-        Some(None) if is_initialized => set(AVAILABLE, "True", AVAILABLE, ""),
+        Some(Some(obstacle)) => set(AVAILABLE, "False", reason_or("NotServing"), &obstacle),
+        Some(None) if is_initialized => {
+            let status = if health.reason == Some(HealthReason::NotReported) { "Unknown" } else { "True" };
+            set(AVAILABLE, status, reason_or(AVAILABLE), &health.message);
+        }
         // A cluster keeps serving while the fleet's API does not.
         None if is_initialized && observed.is_none() => set(AVAILABLE, "Unknown", &reason, message),
         _ => set(AVAILABLE, "False", &reason, message),

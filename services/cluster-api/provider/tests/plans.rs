@@ -206,7 +206,11 @@ fn only_the_own_cluster_of_a_deleted_resource_is_deleted() {
         (cluster(json!({"id": OTHER_ID})), "ForeignCluster", KEPT),
         (cluster(json!({"name": "renamed"})), "UpToDate", "Delete"),
         (cluster(json!({"deletion_protection": true})), "UpToDate", "DeletionProtected"),
-        (cluster(json!({"hibernation": {}})), "Waiting", "Delete"),
+        (
+            cluster(json!({"health": {"state": "hibernated", "reason": "HibernatedManually"}})),
+            "Waiting",
+            "Delete",
+        ),
         (cluster(json!({"state": "deleting"})), "Waiting", "Waiting"),
         (cluster(json!({"state": "deleted"})), "ClusterNotFound", "RemoveFinalizer(None"),
         (cluster(Value::Null), "ClusterNotFound", KEPT),
@@ -304,6 +308,7 @@ fn the_status_reports_a_version_once_it_is_served() {
         json!({"resource": {"status": status}})
     };
     let busy = cluster(json!({"operation": ID}));
+    let health = |state: &str, reason: &str| cluster(json!({"health": {"state": state, "reason": reason}}));
     let foreign_secret = json!({"ca": {"metadata": {"annotations": null}}});
 
     for (patches, expected_version, expected_available) in [
@@ -315,7 +320,11 @@ fn the_status_reports_a_version_once_it_is_served() {
         (vec![&was("v1.35.0"), &busy], Some("v1.35.0"), "True"),
         (vec![&was("v1.35.0")], Some("v1.36.2"), "True"),
         (vec![&was("v1.36.1"), &busy], Some("v1.36.2"), "True"),
-        (vec![&was("v1.36.2"), &cluster(json!({"unavailable": "no quorum"}))], Some("v1.36.2"), "False"),
+        (vec![&was("v1.36.2"), &health("unavailable", "ControlPlaneDown")], Some("v1.36.2"), "False"),
+        (vec![&was("v1.36.2"), &health("suspended", "OrganizationSuspended")], Some("v1.36.2"), "False"),
+        (vec![&was("v1.36.2"), &health("hibernated", "Unused")], Some("v1.36.2"), "True"),
+        (vec![&was("v1.36.2"), &health("degraded", "WebhookFailing")], Some("v1.36.2"), "True"),
+        (vec![&was("v1.36.2"), &health("unknown", "NotReported")], Some("v1.36.2"), "Unknown"),
         (vec![&was("v1.36.2"), &cluster(Value::Null)], Some("v1.36.2"), "False"),
         (vec![&was("v1.36.2"), &json!({"owner": null})], Some("v1.36.2"), "Unknown"),
     ] {

@@ -240,6 +240,16 @@ impl FakeCell {
         let _ = self.state.health_changes.send(replica.health.clone());
     }
 
+    /// Tells the connected managers which parts of a cluster fail.
+    pub fn set_problems(&self, cluster: ClusterId, problems: fleet_rpc::TenantProblems) {
+        let mut replicas = self.state.replicas.lock();
+        let replica = replicas.entry(cluster.to_string()).or_default();
+        replica.health.cluster_id = empty_health(cluster).cluster_id;
+        replica.health.problems = Some(problems);
+        // Fails only if no manager is connected.
+        let _ = self.state.health_changes.send(replica.health.clone());
+    }
+
     /// Fixes the response to a method of any service, such as `DrainCluster`. The calls then have no effect.
     pub fn set_response(&self, method: &'static str, response: FakeResponse) {
         self.state.responses.lock().insert(method, response);
@@ -380,6 +390,7 @@ impl FakeState {
                 memory_free_bytes: CAPACITY_BYTES / 2,
                 disk_total_bytes: CAPACITY_BYTES,
                 disk_free_bytes: CAPACITY_BYTES / 2,
+                cpu_pressure_percent: None,
             };
             let (providers, activity) = state.configuration.lock().clone().unzip();
             let update = HealthUpdate {

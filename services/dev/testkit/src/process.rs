@@ -52,7 +52,13 @@ pub fn command_with_death_signal(program: impl AsRef<OsStr>, signal: Signal) -> 
 
 /// Spawns `command` from a thread that lives as long as this process. The kernel sends the parent-death
 /// signal when the *thread* that created the child exits, and several tests may share one child.
-pub fn spawn_child(command: Command) -> io::Result<Child> {
+pub fn spawn_child(mut command: Command) -> io::Result<Child> {
+    // On a busy test machine, cells would otherwise report all clusters as degraded.
+    const CPU_PRESSURE_FILE: &str = "ROADSTEAD_CPU_PRESSURE_FILE";
+    if command.get_envs().all(|(name, _)| name != CPU_PRESSURE_FILE) {
+        command.env(CPU_PRESSURE_FILE, "/dev/null");
+    }
+
     type SpawnRequest = (Command, mpsc::Sender<io::Result<Child>>);
     static SPAWNER: OnceLock<mpsc::Sender<SpawnRequest>> = OnceLock::new();
     let spawner = SPAWNER.get_or_init(|| {

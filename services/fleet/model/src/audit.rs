@@ -224,7 +224,7 @@ pub struct ControlPlaneLogEntry {
     /// The time of the last occurrence.
     #[schema(value_type = String, format = "date-time")]
     pub time: Timestamp,
-    /// `webhook`, `scheduler` or `controller`.
+    /// `webhook`, `scheduler`, `controller` or `join`.
     pub component: String,
     pub message: String,
     /// The number of occurrences on one replica.
@@ -235,7 +235,7 @@ pub struct ControlPlaneLogEntry {
 #[derive(Debug, Clone, Default, Serialize, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct ControlPlaneLogFilter {
-    /// `webhook`, `scheduler` or `controller`.
+    /// `webhook`, `scheduler`, `controller` or `join`.
     pub component: Option<String>,
     /// The earliest time.
     #[param(value_type = Option<String>, format = DateTime)]

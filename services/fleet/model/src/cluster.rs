@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::activity::{ActivityState, Hibernation};
+use crate::cluster_health::ClusterHealth;
 use crate::isolation::{Isolation, Quarantine};
 use crate::labels::{Labels, LabelsPatch, present};
 use crate::spec::ClusterSpec;
@@ -53,6 +54,12 @@ pub struct Cluster {
     #[schema(value_type = String, pattern = "^[a-z]([a-z0-9-]{0,38}[a-z0-9])?$")]
     pub name: Slug,
     pub state: ClusterState,
+    /// Says whether the cluster works, and why not. Show this value instead of deriving one from the other fields.
+    #[serde(default)]
+    pub health: ClusterHealth,
+    /// True while the cluster's organization is suspended.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub suspended: bool,
     /// The reason why a `ready` cluster cannot serve requests. Absent if it can. May be about a second old.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unavailable: Option<String>,

@@ -1,5 +1,6 @@
 //! Types for what is observed about a cluster: its endpoint, zones, nodes and conditions.
 
+use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -22,6 +23,35 @@ pub struct ClusterStatus {
     /// The namespaces of the caller's access entries. Empty if the caller has the whole cluster, or no entry.
     #[serde(default)]
     pub caller_namespaces: Vec<String>,
+    /// The machines that were refused in the last 24 hours because of their join token, newest first. A replica forgets
+    /// its part when its cell restarts. Empty for a caller who has only some namespaces.
+    #[serde(default)]
+    pub rejected_joins: Vec<RejectedJoin>,
+}
+
+/// The attempts to join with a token that is revoked, expired or mistyped. They are not authenticated, so anyone who
+/// reaches the cluster can cause one.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct RejectedJoin {
+    /// The six characters before the token's dot.
+    pub token_id: String,
+    /// The IP address from which the last attempt came.
+    pub address: String,
+    /// The time of the last attempt.
+    #[schema(value_type = String, format = "date-time")]
+    pub time: Timestamp,
+}
+
+impl RejectedJoin {
+    /// A replica keeps, and a status lists, this many. It is enough to find a pattern.
+    pub const MAX_LISTED: usize = 10;
+
+    pub fn describe(&self) -> String {
+        let RejectedJoin { token_id, address, .. } = self;
+        format!(
+            "the machine at {address} tried to join with the token {token_id}, which is revoked, expired or mistyped"
+        )
+    }
 }
 
 /// The number of a cluster's nodes.
@@ -34,8 +64,8 @@ pub struct ClusterNodeCounts {
 /// One aspect of a cluster's status, in the form of a Kubernetes condition.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ClusterCondition {
-    /// `Available`, `ReplicasHealthy`, `NodesReady`, `NodePoolsHealthy`, `LoadBalancersHealthy`, `Progressing`,
-    /// `Quarantined` or `ChangesConfirmed`.
+    /// `Available`, `ReplicasHealthy`, `NodesReady`, `NodePoolsHealthy`, `LoadBalancersHealthy`, `WebhooksHealthy`,
+    /// `HostsResponsive`, `JoinsAccepted`, `Progressing`, `Quarantined` or `ChangesConfirmed`.
     #[serde(rename = "type")]
     pub kind: String,
     /// `True`, `False` or `Unknown`.
@@ -67,4 +97,31 @@ pub struct FailingBalancer {
     /// `namespace/name` of its Service.
     pub service: String,
     pub message: String,
+}
+
+/// Asks a replica for the problems that its requests have shown. It does not wake the cluster.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct RequestProblemsQuery {}
+
+impl ClusterQuery for RequestProblemsQuery {
+    const NAME: &'static str = "request_problems";
+    type Response = RequestProblems;
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RequestProblems {
+    pub webhooks: Vec<WebhookProblem>,
+    pub rejected_joins: Vec<RejectedJoin>,
+}
+
+/// The last call to an admission webhook that has failed or was slow.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WebhookProblem {
+    pub name: String,
+    /// `None` if the call was only slow.
+    pub error: Option<String>,
+    /// True if the webhook's failure policy lets the request continue.
+    pub is_ignored: bool,
+    pub duration_ms: u64,
 }

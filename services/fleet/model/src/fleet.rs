@@ -263,7 +263,7 @@ impl fmt::Debug for FleetSecrets {
     }
 }
 
-/// The memory and disk of a cell, as it last reported them.
+/// The memory, disk and CPU pressure of a cell, as it last reported them.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct CellResources {
     /// The memory that the cell may use: the smallest of its configured capacity, its cgroup limit and the
@@ -272,4 +272,17 @@ pub struct CellResources {
     pub memory_free_bytes: u64,
     pub disk_total_bytes: u64,
     pub disk_free_bytes: u64,
+    /// The share of the last minute in which a task on the cell's host waited for a CPU. Absent if the kernel has no
+    /// pressure stall information.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cpu_pressure_percent: Option<u32>,
+}
+
+impl CellResources {
+    /// From this CPU pressure on, most requests wait for a CPU. It matches the alert `RoadsteadHostBusy`.
+    const BUSY_PERCENT: u32 = 75;
+
+    pub fn is_host_busy(&self) -> bool {
+        self.cpu_pressure_percent.is_some_and(|percent| percent >= CellResources::BUSY_PERCENT)
+    }
 }

@@ -183,6 +183,35 @@ pub struct SafeguardFinding {
     pub cluster: Option<ClusterId>,
     /// Says what differs, what has stopped, and which command continues.
     pub message: String,
+    #[serde(default)]
+    pub remedy: FindingRemedy,
+}
+
+/// The arguments of the command that ends a finding, for clients that offer it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
+pub struct FindingRemedy {
+    /// The ID of the member whose disk must be chosen.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub member_id: Option<String>,
+    /// That member's disks. The one in use comes first, if it is known.
+    pub disks: Vec<DiskCandidate>,
+    /// True if accepting the state of the cluster's replicas ends the finding.
+    pub can_accept_state: bool,
+    /// The names of the finding's cluster and of its organization.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cluster_name: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub organization: Option<String>,
+}
+
+/// One of the disks that claim a member's identity.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct DiskCandidate {
+    pub id: String,
+    pub host: String,
+    /// True for the old or cloned disk.
+    pub is_copy: bool,
 }
 
 impl SafeguardFinding {

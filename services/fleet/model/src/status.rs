@@ -181,7 +181,7 @@ pub struct CellStats {
     /// Those of them that failed because of a panic or a failure of the store, and not because of the tenant.
     #[serde(default)]
     pub server_faults_total: u64,
-    /// Average time until a response's headers.
+    /// Average time until a response's headers, without the wait for admission webhooks.
     pub average_latency_seconds: f64,
     pub average_fsync_seconds: f64,
     /// The ten open replicas with the most requests, and the ten with the most memory.
@@ -277,8 +277,9 @@ impl CellStats {
     fn problems(&self) -> impl Iterator<Item = (&'static str, &'static str)> {
         let has_replicas = |state: &str| self.replicas.get(state).is_some_and(|count| *count > 0);
         let is_low = |free: u64, total: u64| free < total / 100 * MIN_FREE_PERCENT;
-        let CellResources { memory_total_bytes, memory_free_bytes, disk_total_bytes, disk_free_bytes } =
-            self.resources;
+        let CellResources {
+            memory_total_bytes, memory_free_bytes, disk_total_bytes, disk_free_bytes, ..
+        } = self.resources;
         let is_backup_late =
             self.backup_lag_seconds > MAX_BACKUP_LAG_SECONDS || self.backup_failing_clusters > 0;
 
@@ -305,6 +306,7 @@ impl CellStats {
                 "SlowDisk",
                 "needs more than 25 ms for an fsync",
             ),
+            (self.resources.is_host_busy(), "HostBusy", "waits for a CPU at least 75 % of the time"),
             (is_backup_late, "BackupLagging", "cannot back up its clusters"),
             (
                 self.connections * 5 > self.connection_limit * 4,
@@ -350,6 +352,7 @@ mod tests {
             memory_free_bytes: 100,
             disk_total_bytes: 1000,
             disk_free_bytes: 100,
+            cpu_pressure_percent: Some(74),
         };
         let stats = CellStats { resources, connections: 80, connection_limit: 100, ..CellStats::default() };
         let cell = CellStatus {
@@ -415,7 +418,7 @@ mod tests {
         }
 
         type Change = fn(&mut FleetStatus);
-        let cases: [(&str, Change); 18] = [
+        let cases: [(&str, Change); 19] = [
             ("ProbesFailing", |status| {
                 let failure = crate::probes::ProbeFailure {
                     gateway: None,
@@ -439,6 +442,7 @@ mod tests {
             ("ReplicasUnreadable", |status| stats(status).replicas.extend([("damaged".to_owned(), 1)])),
             ("DiskAlmostFull", |status| stats(status).resources.disk_free_bytes = 99),
             ("MemoryAlmostFull", |status| stats(status).resources.memory_free_bytes = 99),
+            ("HostBusy", |status| stats(status).resources.cpu_pressure_percent = Some(75)),
             ("SlowDisk", |status| stats(status).average_fsync_seconds = 0.03),
             ("BackupLagging", |status| stats(status).backup_lag_seconds = 301),
             ("ConnectionsNearLimit", |status| stats(status).connections = 81),

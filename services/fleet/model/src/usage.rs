@@ -16,7 +16,8 @@ pub struct ClusterUsage {
     /// The memory of the replica that uses most. Each replica has the whole budget.
     pub memory: ClusterMemoryUsage,
     pub storage: ClusterStorageUsage,
-    /// Processor time of all replicas. A replica starts at zero when its cell restarts or when it moves.
+    /// The time for which all replicas were busy. It includes the time in which their work waited for a CPU, so it
+    /// exceeds the processor time on an overloaded host. A replica starts at zero when its cell restarts or when it moves.
     pub cpu_seconds: f64,
     /// Limits that are the same for every cluster, by name. The name ends with the unit, unless it is a count.
     pub limits: BTreeMap<String, u64>,

@@ -59,6 +59,8 @@ macro_rules! select_clusters {
                  c.spec, c.directives, c.replicas, c.recovery_generation, c.shard, c.target_shard, c.previous_shard,
                  COALESCE(c.deleted_name, c.name) AS name, c.deleted_ms, c.purge_ms, c.deletion_protection,
                  c.isolation, c.isolated, c.quarantine, c.released_generation, c.quarantined_with_organization,
+                 (SELECT d.content FROM documents d WHERE d.kind = 'subscription' AND d.owner = c.organization_id
+                      AND d.title = 'subscription') AS subscription,
                  (SELECT q.since_ms FROM quarantines q WHERE q.organization_id = c.organization_id
                   ORDER BY q.since_ms LIMIT 1 OFFSET 1) AS second_quarantine_ms,
                  (SELECT MIN(cells.dedicated) FROM cluster_replicas r JOIN cells ON cells.id = r.cell_id
@@ -93,7 +95,14 @@ impl FromDbRow for Cluster {
             id,
             activity: if hibernation.is_some() { ActivityState::Hibernated } else { ActivityState::Active },
             hibernation,
-            unavailable: None,
+            // The new cells of a recovering cluster report no problem.
+            unavailable: row
+                .get::<Option<i64>>("recovery_generation")?
+                .map(|_| "the cluster is being restored from its backup".to_owned()),
+            health: Default::default(),
+            suspended: row
+                .optional_json::<fleet_model::plan::Subscription>("subscription")?
+                .is_some_and(|subscription| subscription.suspended),
             organization: row.get("organization")?,
             name: row.get("name")?,
             state: match row.get("state")? {

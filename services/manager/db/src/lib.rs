@@ -27,6 +27,7 @@ mod fleet;
 mod fleet_keys;
 mod forks;
 mod idempotency;
+mod incidents;
 mod isolation;
 pub mod journal;
 mod leases;

@@ -171,6 +171,8 @@ async fn insert(
         activity: fleet_model::ActivityState::Active,
         hibernation: None,
         unavailable: None,
+        health: Default::default(),
+        suspended: false,
         kubernetes_version,
         spec: request.spec,
         replicas,

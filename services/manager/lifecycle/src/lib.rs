@@ -26,6 +26,7 @@ pub mod deletion;
 pub mod driver;
 pub mod feed_reader;
 pub mod health;
+pub mod incidents;
 pub mod isolation;
 pub mod key_rotation;
 pub mod manual_changes;
@@ -141,6 +142,7 @@ pub fn spawn_loops(state: &Arc<LifecycleState>) {
 
     let observer = state.clone();
     tasks.spawn(leases::run(core.clone(), Box::new(move || observer.observed.connected_shared_cells())));
+    leases::spawn_exclusive(core, "incidents", state, incidents::run);
     leases::spawn_exclusive(core, "reports", state, reports::run);
     leases::spawn_exclusive(core, "time-to-live", state, time_to_live::run);
     leases::spawn_exclusive(core, "manual-changes", state, manual_changes::run);

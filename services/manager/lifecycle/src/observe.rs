@@ -15,11 +15,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base_ids::{CellId, ClusterId};
+use fleet_model::cluster_health::{ClusterHealth, HealthObservation};
 use fleet_model::fleet::CellResources;
 use fleet_model::shard::ShardName;
 use fleet_model::{ActivityState, Cluster, ClusterState};
 use fleet_rpc::replica_health::{Condition, Obstacle};
-use fleet_rpc::{ClusterFault, HealthUpdate, WatchHealthRequest};
+use fleet_rpc::{ClusterFault, HealthUpdate, TenantProblems, WatchHealthRequest};
 use futures::future::{BoxFuture, join_all};
 use manager_db::CellRow;
 use parking_lot::{Mutex, RwLock};
@@ -125,6 +126,7 @@ struct ReplicaStatus {
     leader_term: u64,
     pools_digest: u64,
     usage_digest: u64,
+    problems: TenantProblems,
 }
 
 /// The reason why a replica is not serving.
@@ -222,6 +224,7 @@ impl FleetSnapshot {
             memory_free_bytes: resources.memory_free_bytes,
             disk_total_bytes: resources.disk_total_bytes,
             disk_free_bytes: resources.disk_free_bytes,
+            cpu_pressure_percent: resources.cpu_pressure_percent,
         });
 
         let mut changed = Vec::new();
@@ -239,6 +242,7 @@ impl FleetSnapshot {
                 leader_term: health.leader_term,
                 pools_digest: health.pools_digest,
                 usage_digest: health.usage_digest,
+                problems: health.problems.unwrap_or_default(),
             };
 
             match replica == ReplicaStatus::default() {
@@ -476,6 +480,33 @@ impl ObservedFleet {
         }
     }
 
+    /// Returns true if the host of a reachable cell is short of CPU time.
+    pub fn is_host_busy(&self, cell: CellId) -> bool {
+        self.resources(cell).is_some_and(|resources| resources.is_host_busy())
+    }
+
+    /// Combines the reports of the cluster's cells.
+    pub fn observation(&self, cluster: &Cluster) -> HealthObservation {
+        let snapshot = self.snapshot.read();
+        let mut observed = HealthObservation::default();
+        for cell in &cluster.cells {
+            observed.healthy_replicas += usize::from(snapshot.outage(cluster.id, *cell).is_none());
+            let Some(status) = snapshot.cell(*cell) else { continue };
+            observed.is_reported = true;
+            observed.is_host_busy |= status.resources.is_some_and(|resources| resources.is_host_busy());
+
+            // The replicas call the same webhooks, so their counts do not add up.
+            let problems =
+                status.replicas.get(&cluster.id).map(|replica| replica.problems).unwrap_or_default();
+            observed.failing_webhooks = observed.failing_webhooks.max(problems.failing_webhooks);
+            observed.slow_webhooks = observed.slow_webhooks.max(problems.slow_webhooks);
+            observed.failing_balancers = observed.failing_balancers.max(problems.failing_balancers);
+            observed.failing_pools = observed.failing_pools.max(problems.failing_pools);
+            observed.unready_nodes = observed.unready_nodes.max(problems.unready_nodes);
+        }
+        observed
+    }
+
     /// Returns true if the cluster is quarantined and has no replica on a dedicated cell yet.
     pub fn awaits_dedicated_cell(&self, cluster: &Cluster) -> bool {
         cluster.quarantine.is_some() && !cluster.cells.iter().any(|cell| self.is_dedicated(*cell))
@@ -561,6 +592,16 @@ impl ObservedFleet {
         self.is_reachable(cell)
     }
 
+    /// Waits for the report that a cluster has woken, which follows within half a second.
+    pub async fn await_wake_report(&self, cluster: &Cluster) {
+        let reported = async {
+            while self.activity(cluster) == ActivityState::Hibernated {
+                tokio::time::sleep(MIN_RECONNECT_INTERVAL).await;
+            }
+        };
+        let _ = tokio::time::timeout(HEALTH_TIMEOUT, reported).await;
+    }
+
     /// Resolves when the cell is unreachable.
     pub async fn lost(&self, cell: CellId) {
         if let Some(mut contact) = self.link(cell).map(|link| link.contact.subscribe())
@@ -585,12 +626,18 @@ impl ObservedFleet {
     }
 }
 
-/// Adds its endpoint, and the availability and activity state reported by the cells, to `cluster`.
+/// Adds its endpoint, its activity state and its health to a cluster that was just read from the database. It does no
+/// I/O. Every cluster in a response passes through here.
 pub fn with_status(state: &LifecycleState, mut cluster: Cluster) -> Cluster {
-    cluster.unavailable = state.observed.unavailable_reason(&cluster).map(str::to_owned);
+    let reported = state.observed.unavailable_reason(&cluster);
+    let probed = state.outages.is_down(cluster.id).then_some("requests to the cluster's endpoint fail");
+    let unavailable = cluster.unavailable.take().or_else(|| reported.or(probed).map(str::to_owned));
+    cluster.unavailable = unavailable.filter(|_| cluster.state == ClusterState::Ready);
+
     if cluster.hibernation.is_none() {
         cluster.activity = state.observed.activity(&cluster);
     }
+    cluster.health = ClusterHealth::assess(&cluster, &state.observed.observation(&cluster));
     crate::names::with_endpoint(state, cluster)
 }
 
@@ -783,6 +830,7 @@ async fn receive_health(
         let started = Instant::now();
         let entries = update.replicas.len() + update.links.len();
         let is_snapshot = !std::mem::replace(&mut has_snapshot, true);
+        let was_busy = state.observed.is_host_busy(cell.id);
         let changed = match is_snapshot {
             true => state.observed.snapshot.write().replace(cell.id, &update),
             false => state.observed.snapshot.write().apply(cell.id, &update),
@@ -812,6 +860,8 @@ async fn receive_health(
         } else if is_stalled && !was_stalled {
             tracing::warn!(cell = %cell.name, "the cell's disk is stalled");
             announce_disconnected(state, cell.id);
+        } else if state.observed.is_host_busy(cell.id) != was_busy {
+            routing::reorder_cell(state, cell.id);
         } else {
             routing::reorder(state, changed);
         }

@@ -104,6 +104,17 @@ impl OutageLog {
         (outages.ended.remove(&cluster).unwrap_or_default(), current)
     }
 
+    /// Returns true if the cluster has an outage now.
+    pub fn is_down(&self, cluster: ClusterId) -> bool {
+        self.outages.lock().ongoing.get(&cluster).is_some_and(|(_, is_outage)| *is_outage)
+    }
+
+    /// Returns the clusters that are unavailable now. Those that have an outage come with its start.
+    pub(crate) fn interruptions(&self) -> HashMap<ClusterId, Option<Instant>> {
+        let outages = self.outages.lock();
+        outages.ongoing.iter().map(|(id, (start, is_outage))| (*id, is_outage.then_some(*start))).collect()
+    }
+
     /// Returns the clusters that have an outage now.
     pub fn current(&self) -> Vec<ClusterId> {
         self.outages

@@ -234,6 +234,8 @@ mod tests {
                 activity: fleet_model::ActivityState::Active,
                 hibernation: None,
                 unavailable: None,
+                health: Default::default(),
+                suspended: false,
                 server_name: fleet_model::server_name(&id),
                 endpoint: None,
                 expires_at: None,

@@ -279,7 +279,7 @@ pub(crate) async fn reload_cell_addresses(state: &LifecycleState) -> Result<(), 
 }
 
 /// Reorders the routes of clusters whose observed status has changed, and wakes their event streams.
-pub(crate) fn reorder(state: &LifecycleState, clusters: Vec<ClusterId>) {
+pub fn reorder(state: &LifecycleState, clusters: Vec<ClusterId>) {
     if clusters.is_empty() {
         return;
     }

@@ -144,6 +144,7 @@ pub(crate) fn findings(state: &OperationsState, members: &[FleetMember]) -> Vec<
             member: member.cloned(),
             cluster: None,
             message,
+            remedy: Default::default(),
         });
     };
 

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use base_ids::{CellId, ClusterId};
-use fleet_model::safeguards::{Safeguard, SafeguardFinding, SafeguardStatus};
+use fleet_model::safeguards::{FindingRemedy, Safeguard, SafeguardFinding, SafeguardStatus};
 use fleet_model::status::{CellStats, CellStatus, ClusterCounts, ClusterLoad, FleetStatus, HeavyCluster};
 use fleet_rpc::GetStatsRequest;
 use futures::future::{BoxFuture, join_all};
@@ -132,6 +132,7 @@ fn missing_database_file(state: &OperationsState) -> Option<SafeguardFinding> {
         safeguard: Safeguard::MemberIdentity,
         member: Some(name.clone()),
         cluster: None,
+        remedy: Default::default(),
         message: format!(
             "manager {name}: its database file was deleted or replaced while it runs; run `roadstead fleet backup` \
              before you stop it"
@@ -140,7 +141,6 @@ fn missing_database_file(state: &OperationsState) -> Option<SafeguardFinding> {
 }
 
 /// Moves the cells' findings into the fleet's list, and starts each message with the names of its cluster and cell.
-/// The console's `findings.ts` reads them.
 async fn collect_cell_findings(state: &OperationsState, status: &mut FleetStatus) -> Result<(), DbError> {
     for cell in &mut status.cells {
         let Some(stats) = cell.stats.as_mut().filter(|stats| !stats.findings.is_empty()) else { continue };
@@ -156,6 +156,13 @@ async fn collect_cell_findings(state: &OperationsState, status: &mut FleetStatus
             finding.message =
                 format!("{}cell {}: {}", replica.unwrap_or_default(), cell.name, finding.message);
             finding.member = Some(cell.name.clone());
+            // A cell that was taken over must not choose the arguments of the operator's command.
+            finding.remedy = FindingRemedy {
+                can_accept_state: finding.remedy.can_accept_state,
+                cluster_name: cluster.map(|cluster| cluster.name.to_string()),
+                organization: cluster.map(|cluster| cluster.organization.to_string()),
+                ..FindingRemedy::default()
+            };
             status.findings.push(finding);
         }
     }

@@ -8,7 +8,7 @@ use base_ids::{CellId, ClusterId, FleetMemberId};
 use fleet_model::replication::CellState;
 use manager_db::{CellRow, GatewayRow};
 use manager_lifecycle::observe::ReplicaOutage;
-use manager_lifecycle::routing::canary_id;
+use manager_lifecycle::routing::{self, canary_id};
 use manager_lifecycle::{LifecycleState, meter_queue};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -214,14 +214,18 @@ impl Prober {
     fn log_outages(&mut self, view: &DatabaseView, mut down: HashMap<ClusterId, Duration>, now: Instant) {
         let state = &self.state;
         let in_contact_since = view.in_contact_since(now);
+        let announce = |changed: Vec<ClusterId>| {
+            meter_queue::notify(state, &changed);
+            routing::reorder(state, changed);
+        };
         if std::mem::replace(&mut self.in_contact_since, in_contact_since) != in_contact_since {
-            meter_queue::notify(state, &state.outages.clear());
+            announce(state.outages.clear());
         }
         let Some(since) = in_contact_since else { return };
 
         down.retain(|id, _| !view.creating.contains(id));
         down.values_mut().for_each(|age| *age = now.duration_since(since).min(*age));
-        meter_queue::notify(state, &state.outages.update(now, &down, state.lease.is_held()));
+        announce(state.outages.update(now, &down, state.lease.is_held()));
     }
 
     fn start_probes(

@@ -135,6 +135,13 @@ groups:
         annotations:
           summary: A cell's fsync takes more than 25 ms on average.
           runbook: docs/operations/runbook.md#roadsteadslowdisk
+      - alert: RoadsteadHostBusy
+        expr: 'roadstead_cell_cpu_pressure_percent >= 75'
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: A cell's host waits for a CPU at least 75 % of the time.
+          runbook: docs/operations/runbook.md#roadsteadhostbusy
       - alert: RoadsteadDiskAlmostFull
         expr: 'roadstead_cell_disk_free_bytes / roadstead_cell_disk_size_bytes < 0.1'
         for: 5m

@@ -304,6 +304,22 @@ tests:
       - expr: count(ALERTS{alertname="RoadsteadReplicasUnreadable",alertstate="firing"})
         eval_time: 1h
         exp_samples: []
+  - name: RoadsteadHostBusy fires
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_cell_cpu_pressure_percent', values: '75+0x70' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadHostBusy",alertstate="firing"})
+        eval_time: 1h
+        exp_samples: [{ value: 1 }]
+  - name: RoadsteadHostBusy stays quiet
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_cell_cpu_pressure_percent', values: '74+0x70' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadHostBusy",alertstate="firing"})
+        eval_time: 1h
+        exp_samples: []
   - name: RoadsteadSlowDisk fires
     interval: 1m
     input_series:

@@ -353,6 +353,21 @@ impl ControlPlane {
         self.registry.group().space().visit_memos(crate::handlers::watch::evict_frames);
     }
 
+    /// Returns the last call of each admission webhook that fails or is slow on this replica. A change of a webhook's
+    /// configuration ends its problem.
+    pub fn bad_webhook_calls(&self) -> Vec<tenant_admission::BadWebhookCall> {
+        let mut calls = self.metrics.webhooks.bad_calls();
+        calls.retain(|call| {
+            let key = store_mvcc::StoreKey::new(call.source.collection, call.source.configuration.as_str());
+            self.registry
+                .group()
+                .space()
+                .get(&key)
+                .is_some_and(|entry| entry.modified.0 == call.source.revision)
+        });
+        calls
+    }
+
     /// Returns the client for endpoints that the cluster's owner configured, such as webhooks.
     pub fn outbound(&self) -> &Arc<dyn Outbound> {
         &self.outbound

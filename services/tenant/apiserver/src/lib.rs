@@ -58,7 +58,7 @@ pub use history::{CHANGES_PATH, ChangesRequest, HISTORY_PREFIX};
 pub use limits::FIXED_LIMITS;
 pub use local_client::LocalClient;
 pub use mount::MountedService;
-pub use pipeline::ServerFault;
+pub use pipeline::{ServerFault, WebhookTime};
 pub use rbac_reconciliation::{reconcile_rbac, repair_access};
 pub use request::info::RequestInfo;
 pub use request_series::MinuteLoad;

@@ -85,6 +85,10 @@ const MAX_LOGGED_BYTES: usize = 512;
 #[derive(Debug, Clone, Copy)]
 pub struct ServerFault;
 
+/// An extension of a response: the time that its request has waited for admission webhooks. Absent below 1 ms.
+#[derive(Debug, Clone, Copy)]
+pub struct WebhookTime(pub Duration);
+
 /// Handles one request. Errors and panics are converted to error responses.
 pub async fn handle(plane: Arc<ControlPlane>, peer: PeerCertificates, request: Request) -> Response {
     let started = plane.clock.monotonic();
@@ -195,6 +199,9 @@ pub async fn handle(plane: Arc<ControlPlane>, peer: PeerCertificates, request: R
     }
     let duration = plane.clock.monotonic().saturating_sub(started);
     let webhook_time = annotations.webhook_time();
+    if webhook_time.as_millis() > 0 {
+        response.extensions_mut().insert(WebhookTime(webhook_time));
+    }
     let completed =
         CompletedRequest { code, dry_run, system_client, duration, waited, webhook_time, long_running };
     plane.metrics.record_request(&series, &completed);

@@ -32,6 +32,11 @@ impl RequestCredentials<'_> {
         bearer_token(self.headers)
     }
 
+    /// Returns the public ID of the bearer token, if that has the form of a join token. The token may be invalid.
+    pub fn join_token_id(&self) -> Option<String> {
+        bootstrap_token::split(&self.token()?).map(|(id, _)| id.to_owned())
+    }
+
     /// Returns true if these credentials can authenticate only as a node or as a joining node. They may still be
     /// expired, revoked or guessed.
     pub fn are_of_node(&self) -> bool {

@@ -42,6 +42,17 @@ impl DataSource for ClusterDataSource {
                 Attribute::text("state", "State of the cluster: `creating`, `ready` or `deleting`.")
                     .computed(),
                 Attribute::text(
+                    "health",
+                    "Health of the cluster, such as `healthy`, `degraded` or `unavailable`.",
+                )
+                .computed(),
+                Attribute::text(
+                    "health_reason",
+                    "Cause of that health, such as `WebhookFailing`. Null if it needs none.",
+                )
+                .computed(),
+                Attribute::text("health_message", "All causes of that health, in words.").computed(),
+                Attribute::text(
                     "kubernetes_version",
                     "Kubernetes version of the cluster, for example `v1.36.0`.",
                 )
@@ -107,6 +118,9 @@ impl DataSource for ClusterDataSource {
             .with("id", cluster.id.to_string())
             .with("name", cluster.name.as_str())
             .with("state", cluster.state.as_str())
+            .with("health", cluster.health.state.as_str())
+            .with("health_reason", cluster.health.reason.map(|reason| reason.as_str()))
+            .with("health_message", cluster.health.message.as_str())
             .with("kubernetes_version", cluster.kubernetes_version.as_str())
             .with("replicas", u32::from(cluster.replicas))
             .with("cloud_provider", cluster.provider.as_str())

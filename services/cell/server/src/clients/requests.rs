@@ -9,6 +9,7 @@ use api_machinery::Status;
 use base_ids::ClusterId;
 use base_net::deferred_auth::DeferredAuthServer;
 use base_net::eviction::EvictionTicket;
+use fleet_model::cluster_status::RejectedJoin;
 use tenant_apiserver::{
     ClientAddress, PeerCertificates, Request, Response, error_response, hold_while_streaming,
 };
@@ -178,8 +179,12 @@ async fn handle_request(
     usage_guard.set_resets_idle_time(false);
 
     // This is checked before the request runs, so that a slow first request cannot be evicted.
-    if !ticket.is_promoted() && hosted.plane().authenticates(&peer, &request) {
-        shared.clients.promote(id, &ticket, Some(shared.memory_budget_bytes(&hosted)));
+    if !ticket.is_promoted() {
+        if hosted.plane().authenticates(&peer, &request) {
+            shared.clients.promote(id, &ticket, Some(shared.memory_budget_bytes(&hosted)));
+        } else {
+            record_rejected_join(&shared, id, &peer, &request);
+        }
     }
 
     if let Some(reason) = hosted.manual_hibernation_reason() {
@@ -199,7 +204,10 @@ async fn handle_request(
     let is_anonymous = RequestCredentials { peer_certificates: &peer, headers: request.headers() }.is_empty();
     let response = hosted.plane().handle_request(peer, request).await;
     if !id.is_canary() {
-        shared.metrics.record_request(response.status().as_u16(), started.elapsed());
+        // A slow webhook is a problem of its cluster, and says nothing about the cell.
+        let webhook_time = response.extensions().get::<tenant_apiserver::WebhookTime>();
+        let latency = started.elapsed().saturating_sub(webhook_time.map_or(Duration::ZERO, |time| time.0));
+        shared.metrics.record_request(response.status().as_u16(), latency);
         hosted.recent_requests.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
         if response.extensions().get::<tenant_apiserver::ServerFault>().is_some() {
             shared.metrics.server_faults.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
@@ -212,6 +220,23 @@ async fn handle_request(
     }
     usage_guard.set_resets_idle_time(true);
     hold_while_streaming(response, usage_guard)
+}
+
+/// Records a request that has failed to authenticate, if it has a join token.
+fn record_rejected_join(shared: &CellState, id: ClusterId, peer: &PeerCertificates, request: &Request) {
+    let credentials = RequestCredentials { peer_certificates: peer, headers: request.headers() };
+    let Some(token_id) = credentials.join_token_id() else { return };
+    let Some(ClientAddress(address)) = request.extensions().get() else { return };
+    let Some(frontend) = shared.frontend(id) else { return };
+
+    let attempt =
+        RejectedJoin { token_id, address: address.to_canonical().to_string(), time: shared.clock.now() };
+    if frontend.rejected_joins.record(attempt.clone()) {
+        tracing::info!(cluster = %id, token = attempt.token_id, address = attempt.address, "rejected a join token");
+    }
+    if let Some(hosted) = shared.cluster(id) {
+        hosted.plane().error_log().record("join", &attempt.describe());
+    }
 }
 
 /// Wakes the cluster if the request is allowed to. Otherwise returns the response to send.
@@ -254,6 +279,7 @@ async fn wake_for_request(
             )));
         }
         if !is_authenticated {
+            record_rejected_join(shared, id, peer, request);
             return Err(Box::new(loaded.stub.handle_unauthenticated(peer, request)));
         }
     }

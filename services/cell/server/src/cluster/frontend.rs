@@ -7,6 +7,7 @@ use base_net::eviction::EvictingPool;
 use tokio_util::sync::CancellationToken;
 
 use crate::cluster::client_policy::ClientPolicy;
+use crate::cluster::rejected_joins::RejectedJoins;
 
 /// State shared by a cluster's connections in every activity state.
 #[derive(Clone)]
@@ -17,6 +18,7 @@ pub(crate) struct ClusterFrontend {
     /// The connections whose client has not authenticated.
     pub(crate) unauthenticated: EvictingPool,
     pub(crate) policy: Arc<ClientPolicy>,
+    pub(crate) rejected_joins: Arc<RejectedJoins>,
 }
 
 impl ClusterFrontend {

@@ -51,6 +51,7 @@ pub(crate) struct HostedClusterFields {
     pub(crate) activity: UsageTracker,
     /// Client requests since the cell last sampled its metrics.
     pub(crate) recent_requests: AtomicU64,
+    pub(crate) unready_nodes: parking_lot::Mutex<crate::cluster::nodes::UnreadyNodes>,
     /// The cell's thresholds. See [`HostedCluster::activity_config`].
     pub(crate) default_activity: ActivityConfig,
     /// Set while this replica is the leader and has stopped its controllers because the cluster is idle.

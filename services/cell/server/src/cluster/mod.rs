@@ -13,6 +13,8 @@ pub(crate) mod idle;
 pub(crate) mod injection;
 pub(crate) mod leader;
 pub(crate) mod machine_tokens;
+pub(crate) mod nodes;
+pub(crate) mod rejected_joins;
 pub(crate) mod settings;
 pub(crate) mod signing_keys;
 pub(crate) mod storage_limit;

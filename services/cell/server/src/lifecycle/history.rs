@@ -121,8 +121,8 @@ pub(crate) async fn poll_notices(cell: Arc<CellState>) {
     }
 }
 
-/// Returns a message for each conflict.
-pub(crate) fn findings(cell: &CellState) -> Vec<(ClusterId, String)> {
+/// Returns a message for each conflict, with true if accepting the replicas' state ends it.
+pub(crate) fn findings(cell: &CellState) -> Vec<(ClusterId, String, bool)> {
     let remedy = |conflict: HistoryConflict| match conflict {
         HistoryConflict::GroupBehind(_) => {
             "the cluster serves, but its backup is paused until `roadstead fleet cluster accept-state`"
@@ -140,7 +140,11 @@ pub(crate) fn findings(cell: &CellState) -> Vec<(ClusterId, String)> {
         }
     };
     let conflicts = cell.backups.conflicts().into_iter().filter(|(id, _)| cell.host.has_replica(*id));
-    conflicts.map(|(id, conflict)| (id, format!("{}; {}", describe(conflict), remedy(conflict)))).collect()
+    let to_finding = |(id, conflict): (ClusterId, HistoryConflict)| {
+        let will_be_deleted = matches!(conflict, HistoryConflict::Replaced) && must_stop(cell, conflict);
+        (id, format!("{}; {}", describe(conflict), remedy(conflict)), !will_be_deleted)
+    };
+    conflicts.map(to_finding).collect()
 }
 
 fn describe(conflict: HistoryConflict) -> String {

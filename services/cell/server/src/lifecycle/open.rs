@@ -192,6 +192,7 @@ async fn open_cluster(
         audit: cell.backups.audit.queue(id),
         activity: UsageTracker::new(),
         recent_requests: AtomicU64::new(0),
+        unready_nodes: Default::default(),
         default_activity: cell.activity,
         idle: parking_lot::Mutex::default(),
         loops_allowed: CancellationToken::new(),

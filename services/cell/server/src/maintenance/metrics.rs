@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use base_admin::MetricSet;
 use base_ids::{CellId, ClusterId};
-use fleet_model::safeguards::{Safeguard, SafeguardFinding};
+use fleet_model::safeguards::{FindingRemedy, Safeguard, SafeguardFinding};
 use fleet_model::status::{CellStats, ClusterLoad};
 use fleet_rpc::peer_link_report::State as LinkState;
 use store_raft::{PeerStatus, PeerTransport};
@@ -86,16 +86,19 @@ fn findings(cell: &CellState) -> Vec<SafeguardFinding> {
             member: None,
             cluster: None,
             message: message.to_owned(),
+            remedy: FindingRemedy::default(),
         });
     }
 
+    let divergences = divergence::findings(cell).into_iter().map(|(id, message)| (id, message, false));
     for (safeguard, mut messages) in [
-        (Safeguard::ReplicaDigest, divergence::findings(cell)),
+        (Safeguard::ReplicaDigest, divergences.collect()),
         (Safeguard::BackupHistory, history::findings(cell)),
     ] {
         messages.sort();
-        for (id, message) in messages.into_iter().take(MAX_FINDINGS_PER_SAFEGUARD) {
-            findings.push(SafeguardFinding { safeguard, member: None, cluster: Some(id), message });
+        for (id, message, can_accept_state) in messages.into_iter().take(MAX_FINDINGS_PER_SAFEGUARD) {
+            let remedy = FindingRemedy { can_accept_state, ..FindingRemedy::default() };
+            findings.push(SafeguardFinding { safeguard, member: None, cluster: Some(id), message, remedy });
         }
     }
     findings
@@ -136,6 +139,7 @@ pub(crate) fn stats(cell: &Arc<CellState>) -> CellStats {
                 memory_free_bytes: report.memory_free_bytes,
                 disk_total_bytes: report.disk_total_bytes,
                 disk_free_bytes: report.disk_free_bytes,
+                cpu_pressure_percent: report.cpu_pressure_percent,
             })
             .unwrap_or_default(),
         connections: cell.clients.open_count() as u64,
@@ -210,6 +214,10 @@ pub(crate) fn collect(cell: &Arc<CellState>) -> MetricSet {
     ] {
         metrics.counter(&name(suffix), help, value);
     }
+    let help =
+        "Share of the last minute in which a task on the host waited for a CPU; 0 if the kernel does not say";
+    let cpu_pressure = stats.resources.cpu_pressure_percent.map_or(0, u64::from);
+    metrics.gauge(&name("cpu_pressure_percent"), help, cpu_pressure);
     metrics.counter(&name("fsync_seconds"), "Time spent in syncs of the write-ahead log", log.sync_time);
     let long_polls =
         base_fair_cpu::WATCHDOG_INTERVAL.mul_f64(cell.metrics.long_poll_samples.load(Relaxed) as f64);
@@ -224,7 +232,7 @@ pub(crate) fn collect(cell: &Arc<CellState>) -> MetricSet {
     metrics.gauge(&name("unfinished_restores"), help, restores);
     let responses = STATUS_CLASSES.into_iter().zip(cell.metrics.response_counts());
     metrics.labeled_counter(&name("requests"), "Kubernetes API requests by status", "class", responses);
-    let help = "Time until the headers of a Kubernetes API response";
+    let help = "Time until the headers of a Kubernetes API response, without the wait for admission webhooks";
     metrics.register(&name("request_duration_seconds"), help, cell.metrics.latency.clone());
 
     let cloud = &cell.clouds.metrics;

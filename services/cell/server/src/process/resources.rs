@@ -1,4 +1,4 @@
-//! Measures the memory and disk that a cell has left, for the placement of new replicas.
+//! Measures the memory and disk that a cell has left, for the placement of new replicas, and its host's CPU pressure.
 //!
 //! Memory has up to three kinds of limit: the machine, the cgroups that contain the process, and the configured
 //! capacity. The smallest total and the smallest remainder count. Reclaimable page cache counts as free.
@@ -24,7 +24,23 @@ pub(crate) fn measure(store: &Path, memory_limit_bytes: Option<u64>) -> Option<R
         memory_free_bytes,
         disk_total_bytes: usable_blocks.saturating_mul(disk.f_frsize),
         disk_free_bytes: disk.f_bavail.saturating_mul(disk.f_frsize),
+        cpu_pressure_percent: std::fs::read_to_string(cpu_pressure_file())
+            .ok()
+            .and_then(|text| cpu_pressure(&text)),
     })
+}
+
+/// Tests name another file, so that their results do not depend on the machine's load.
+fn cpu_pressure_file() -> std::ffi::OsString {
+    std::env::var_os("ROADSTEAD_CPU_PRESSURE_FILE").unwrap_or_else(|| "/proc/pressure/cpu".into())
+}
+
+/// Returns the percentage of the last minute in which at least one task waited, from the kernel's pressure stall
+/// information.
+fn cpu_pressure(text: &str) -> Option<u32> {
+    let averages = text.lines().find_map(|line| line.strip_prefix("some "))?;
+    let percent = averages.split(' ').find_map(|field| field.strip_prefix("avg60="))?;
+    percent.split('.').next()?.parse().ok()
 }
 
 /// Returns the memory that this process may use, whatever other processes use.
@@ -90,6 +106,13 @@ pub(crate) fn is_free_space_below(directory: &std::path::Path, bytes: u64) -> bo
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn cpu_pressure_is_the_average_of_one_minute() {
+        let text = "some avg10=99.57 avg60=83.03 avg300=21.78 total=49\nfull avg10=0.00 avg60=1.00 avg300=0.00 total=0\n";
+        assert_eq!(cpu_pressure(text), Some(83));
+        assert_eq!(cpu_pressure(""), None);
+    }
 
     #[test]
     fn the_smallest_limit_and_the_smallest_remainder_count() {

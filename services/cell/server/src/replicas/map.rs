@@ -261,6 +261,7 @@ mod tests {
             let frontend = ClusterFrontend {
                 share: TenantShare::new(),
                 policy: Default::default(),
+                rejected_joins: Default::default(),
                 stop: stop.clone(),
                 unauthenticated: base_net::eviction::EvictingPool::new(1),
             };

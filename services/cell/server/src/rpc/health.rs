@@ -12,14 +12,15 @@ use base_ids::ClusterId;
 use bytes::Bytes;
 use fleet_rpc::replica_health::{Condition, Obstacle};
 use fleet_rpc::{
-    ActivityDefaults, ClusterFault, HealthUpdate, PeerLinkReport, ProviderList, ProviderReport, ReplicaHealth,
+    ActivityDefaults, ClusterFault, HealthUpdate, PeerLinkReport, ProviderList, ProviderReport,
+    ReplicaHealth, TenantProblems,
 };
 use futures::{Stream, StreamExt, stream};
 use tonic::Code;
 
 use crate::process::resources;
 use crate::replicas::state::ReplicaState;
-use crate::rpc::{billing, reports};
+use crate::rpc::{billing, problems, reports};
 use crate::state::CellState;
 
 /// Interval between samples. Changes are sent with the next sample.
@@ -52,6 +53,7 @@ struct ReplicaStatus {
     pools_digest: u64,
     usage_digest: u64,
     fault: Option<ClusterFault>,
+    problems: Option<TenantProblems>,
 }
 
 /// Returns the messages for one manager. The stream ends when the cell stops.
@@ -118,18 +120,19 @@ fn replica_status(state: &ReplicaState, has_pools: bool) -> ReplicaStatus {
     };
 
     let mut status = ReplicaStatus { condition, ..ReplicaStatus::default() };
-    if let Some(hosted) = state.open()
-        && let Some(term) = hosted.group().leader_term()
-    {
+    let Some(hosted) = state.open() else { return status };
+
+    let mut report = None;
+    if let Some(term) = hosted.group().leader_term() {
         // A single replica has no other to be preferred to.
         if hosted.group().cells().len() > 1 {
             status.leader_term = term.0;
         }
         status.usage_digest = billing::usage_digest(hosted);
-        if has_pools {
-            status.pools_digest = reports::open_report(hosted).pools_digest;
-        }
+        report = has_pools.then(|| reports::open_report(hosted));
     }
+    status.pools_digest = report.as_ref().map_or(0, |report| report.pools_digest);
+    status.problems = problems::count(hosted, report.as_ref());
     status
 }
 
@@ -148,6 +151,7 @@ fn difference(sent: &HealthSample, current: &HealthSample) -> HealthUpdate {
         pools_digest: status.pools_digest,
         usage_digest: status.usage_digest,
         fault: status.fault,
+        problems: status.problems,
     };
     let providers = current.providers.as_ref().filter(|_| current.providers != sent.providers);
     HealthUpdate {

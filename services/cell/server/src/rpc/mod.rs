@@ -12,6 +12,7 @@ mod management;
 mod membership;
 mod node_counts;
 mod peer;
+mod problems;
 mod queries;
 mod quota;
 mod recovery;

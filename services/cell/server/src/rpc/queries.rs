@@ -71,6 +71,12 @@ pub(crate) async fn handle(service: &CellService, request: &QueryClusterRequest)
             })
             .await
         }
+        fleet_model::cluster_status::RequestProblemsQuery::NAME => {
+            respond(json, |_: fleet_model::cluster_status::RequestProblemsQuery| {
+                std::future::ready(super::problems::describe(service, id))
+            })
+            .await
+        }
         fleet_model::dry_run::DisruptionQuery::NAME => {
             respond(json, |query| dry_run::disruption(service, id, query)).await
         }

@@ -72,7 +72,7 @@ pub struct LogsArgs {
     #[command(flatten)]
     pub target: ClusterOperand<Reads>,
     /// Show only this component
-    #[arg(long, value_parser = ["webhook", "scheduler", "controller"])]
+    #[arg(long, value_parser = ["webhook", "scheduler", "controller", "join"])]
     pub component: Option<String>,
     /// Earliest time: an age such as 2h, or a time in RFC 3339
     #[arg(long, value_name = "TIME", value_parser = parse_time)]

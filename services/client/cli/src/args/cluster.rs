@@ -29,7 +29,7 @@ pub enum ClusterCommand {
     #[command(after_help = examples(&["roadstead cluster connect shop", "roadstead cluster connect shop --org acme"]))]
     Connect(ClusterOperand<Reads>),
     /// List an organization's clusters
-    #[command(after_help = examples(&["roadstead cluster list --org acme", "roadstead cluster list --deleted"]))]
+    #[command(after_help = examples(&["roadstead cluster list --org acme", "roadstead cluster list --health degraded", "roadstead cluster list --deleted"]))]
     List {
         /// List the deleted clusters that have not been purged yet
         #[arg(long)]
@@ -37,6 +37,9 @@ pub enum ClusterCommand {
         /// Conditions on labels, separated by commas: KEY=VALUE, KEY!=VALUE, KEY or !KEY
         #[arg(long, short = 'l')]
         selector: Option<String>,
+        /// List only the clusters with this health
+        #[arg(long, conflicts_with = "deleted", value_parser = fleet_model::cluster_health::HealthState::ALL.map(|state| state.as_str()))]
+        health: Option<String>,
         #[command(flatten)]
         org_args: OrgArgs,
         #[command(flatten)]

@@ -17,6 +17,21 @@ pub enum MonitoringCommand {
         #[command(flatten)]
         output_args: OutputArgs,
     },
+    /// List the incidents of the last 90 days, with their causes and clusters
+    #[command(after_help = examples(&["roadstead fleet incidents", "roadstead fleet incidents --org acme --cluster shop"]))]
+    Incidents {
+        /// List only the incidents that affected this organization
+        #[arg(long)]
+        org: Option<base_ids::Slug>,
+        /// List only the incidents that affected this cluster of the organization
+        #[arg(long, requires = "org")]
+        cluster: Option<base_ids::Slug>,
+        /// List only the incidents in which this cell failed
+        #[arg(long)]
+        cell: Option<base_ids::Slug>,
+        #[command(flatten)]
+        output_args: OutputArgs,
+    },
     /// Collect the fleet's status, metrics and logs into one archive, without secrets
     #[command(after_help = examples(&["roadstead fleet support-bundle --file bundle.tar.gz"]))]
     SupportBundle {

@@ -3,6 +3,7 @@
 use anyhow::Result;
 use client_rest::ManagerClient;
 use fleet_model::Cluster;
+use fleet_model::cluster_health::HealthState;
 use fleet_model::cluster_status::{ClusterCondition, ClusterStatus};
 use serde::Serialize;
 
@@ -50,10 +51,9 @@ pub(super) fn describe_expiry(cluster: &Cluster) -> Option<String> {
 }
 
 fn fields(cluster: &Cluster, status: &ClusterStatus) -> Vec<(&'static str, String)> {
-    let state = match cluster.unavailable {
-        Some(_) => "unavailable".to_owned(),
-        None => format!("{}, {}", cluster.state.as_str(), cluster.activity.as_str()),
-    };
+    let health = &cluster.health;
+    let reason = health.reason.map(|reason| format!("{}: {}", reason.as_str(), health.message));
+    let is_running = matches!(health.state, HealthState::Healthy | HealthState::Degraded);
     let zones =
         if status.zones.is_empty() { String::new() } else { format!(" in {}", status.zones.join(", ")) };
     let progressing =
@@ -63,8 +63,9 @@ fn fields(cluster: &Cluster, status: &ClusterStatus) -> Vec<(&'static str, Strin
     let fields = [
         ("Name", Some(cluster.name.to_string())),
         ("Organization", Some(cluster.organization.to_string())),
-        ("Health", Some(describe_health(&status.conditions))),
-        ("State", Some(state)),
+        ("Health", Some(health.state.as_str().to_owned())),
+        ("Reason", reason),
+        ("Activity", is_running.then(|| cluster.activity.as_str().to_owned())),
         ("In progress", progressing.map(|condition| condition.message.clone())),
         ("Expires", cluster.expires_at.map(format_deadline)),
         ("Kubernetes", Some(cluster.kubernetes_version.clone())),
@@ -88,37 +89,4 @@ fn problems(conditions: &[ClusterCondition]) -> impl Iterator<Item = &ClusterCon
         "Quarantined" => condition.status == "True",
         _ => condition.status == "False",
     })
-}
-
-fn describe_health(conditions: &[ClusterCondition]) -> String {
-    match problems(conditions).count() {
-        0 if conditions.iter().any(|condition| condition.status == "Unknown") => {
-            "no known problem".to_owned()
-        }
-        0 => "healthy".to_owned(),
-        count => counted(count, "problem"),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_cluster_is_healthy_only_if_all_its_parts_are() {
-        for (conditions, expected) in [
-            ("Available=True Progressing=False Quarantined=False", "healthy"),
-            ("Available=True Progressing=True", "healthy"),
-            ("Available=True NodesReady=Unknown", "no known problem"),
-            ("Available=True NodePoolsHealthy=False", "1 problem"),
-            ("Available=True LoadBalancersHealthy=False Quarantined=True", "2 problems"),
-        ] {
-            let parse = |text: &str| {
-                let (kind, status) = text.split_once('=').unwrap();
-                ClusterCondition { kind: kind.to_owned(), status: status.to_owned(), message: String::new() }
-            };
-            let parsed: Vec<ClusterCondition> = conditions.split(' ').map(parse).collect();
-            assert_eq!(describe_health(&parsed), expected, "{conditions}");
-        }
-    }
 }

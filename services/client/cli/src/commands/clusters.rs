@@ -21,17 +21,13 @@ use crate::output::{
 };
 
 const CLUSTER_COLUMNS: TableColumns<Cluster> = TableColumns {
-    names: &["NAME", "STATE", "ACTIVITY", "VERSION", "REPLICAS", "PROVIDER", "ID", "AGE", "EXPIRES"],
+    names: &["NAME", "HEALTH", "REASON", "VERSION", "REPLICAS", "PROVIDER", "ID", "AGE", "EXPIRES"],
     optional: &["ID", "PROVIDER", "REPLICAS", "AGE"],
     row: |cluster| {
-        let (state, activity) = match cluster.unavailable {
-            Some(_) => ("unavailable", "-"),
-            None => (cluster.state.as_str(), cluster.activity.as_str()),
-        };
         vec![
             cluster.name.to_string(),
-            state.to_owned(),
-            activity.to_owned(),
+            cluster.health.state.as_str().to_owned(),
+            cluster.health.reason.map_or("-", |reason| reason.as_str()).to_owned(),
             cluster.kubernetes_version.clone(),
             cluster.replicas.to_string(),
             if cluster.provider.is_empty() { "-".to_owned() } else { cluster.provider.clone() },
@@ -105,11 +101,8 @@ const RECEIPT_COLUMNS: TableColumns<fleet_model::Receipt> = TableColumns {
     },
 };
 
-/// Prints the reason why a cluster is unavailable or quarantined to standard error, because it does not fit into the table.
-fn warn_if_unavailable(cluster: &Cluster) {
-    if let Some(reason) = &cluster.unavailable {
-        print_stderr(&format!("{} is unavailable: {}", cluster.name, sanitize(reason)));
-    }
+/// Prints the reason why a cluster is quarantined to standard error, because it does not fit into the table.
+fn warn_if_quarantined(cluster: &Cluster) {
     if let Some(quarantine) = &cluster.quarantine {
         print_stderr(&format!("{} is quarantined, because {}", cluster.name, sanitize(&quarantine.reason())));
     }
@@ -127,21 +120,26 @@ pub async fn cluster(connection: &ConnectionArgs, command: ClusterCommand) -> Re
             let connected = super::kubeconfig::connect(&fleet, connection, &cluster).await?;
             print_text(&format!("{}\n{}", connected.summary, connected.next_step(client, &cluster).await))
         }
-        ClusterCommand::List { deleted, selector, org_args, output_args } => {
+        ClusterCommand::List { deleted, selector, health, org_args, output_args } => {
             let org = fleet.org(&org_args).await?;
             if deleted {
                 let clusters = client.select_deleted_clusters(&org, selector).await?;
                 return print_list(output_args.output, &clusters, &deletion::DELETED_COLUMNS);
             }
-            let clusters = client.select_clusters(&org, selector).await?;
-            clusters.iter().for_each(warn_if_unavailable);
+            let clusters = client.select_clusters(&org, selector, health).await?;
+            clusters.iter().for_each(warn_if_quarantined);
             print_list(output_args.output, &clusters, &CLUSTER_COLUMNS)
         }
         ClusterCommand::Get { target, output_args } => {
             let target = fleet.cluster(&target).await?;
             let cluster = client.cluster(&target.org, &target.cluster).await?;
-            warn_if_unavailable(&cluster);
+            warn_if_quarantined(&cluster);
             super::cluster_status::print(client, cluster, output_args.output).await
+        }
+        ClusterCommand::Incidents { target, output_args } => {
+            let target = fleet.cluster(&target).await?;
+            let incidents = client.cluster_incidents(&target.org, &target.cluster).await?;
+            print_list(output_args.output, &incidents, &super::incidents::TENANT_COLUMNS)
         }
         ClusterCommand::Update(args) => update(&fleet, args).await,
         ClusterCommand::Import(args) => super::transfer::import(&fleet, args).await,

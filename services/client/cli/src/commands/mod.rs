@@ -27,6 +27,7 @@ mod fleet_key;
 mod fleet_members;
 mod fleet_tenants;
 mod history;
+mod incidents;
 mod key_rotation;
 mod kubeconfig;
 mod login;

@@ -26,6 +26,7 @@ const CELL_COLUMNS: TableColumns<CellStatus> = TableColumns {
         "ELECTED",
         "MEMORY",
         "DISK",
+        "CPU-WAIT",
         "FSYNC",
         "BACKUP-LAG",
         "CONNS",
@@ -33,7 +34,7 @@ const CELL_COLUMNS: TableColumns<CellStatus> = TableColumns {
         "5XX/S",
         "LATENCY",
     ],
-    optional: &["CONNS", "ELECTED", "REQ/S", "FSYNC", "LATENCY", "ZONE"],
+    optional: &["CONNS", "ELECTED", "REQ/S", "FSYNC", "LATENCY", "CPU-WAIT", "ZONE"],
     row: |cell| {
         let mut row = vec![cell.name.to_string(), cell.zone.clone()];
         let used = |free: u64, total: u64| format!("{}%", 100 - (free * 100 / total.max(1)).min(100));
@@ -45,6 +46,10 @@ const CELL_COLUMNS: TableColumns<CellStatus> = TableColumns {
                 stats.leader_changes.to_string(),
                 used(stats.resources.memory_free_bytes, stats.resources.memory_total_bytes),
                 used(stats.resources.disk_free_bytes, stats.resources.disk_total_bytes),
+                stats
+                    .resources
+                    .cpu_pressure_percent
+                    .map_or_else(|| "-".to_owned(), |percent| format!("{percent}%")),
                 milliseconds(stats.average_fsync_seconds),
                 format!("{}s", stats.backup_lag_seconds),
                 stats.connections.to_string(),
@@ -72,6 +77,15 @@ pub(super) async fn run(
                 output => print_document(output, &status)?,
             }
             ensure!(!check || status.problems.is_empty(), "the fleet needs attention");
+        }
+        MonitoringCommand::Incidents { org, cluster, cell, output_args } => {
+            let cluster = match org.as_ref().zip(cluster) {
+                Some((org, name)) => Some(client.cluster(org, &name).await?.id),
+                None => None,
+            };
+            let filter = fleet_model::incident::IncidentFilter { cluster, organization: org, cell };
+            let incidents = client.fleet_incidents(&filter).await?;
+            crate::output::print_list(output_args.output, &incidents, &super::incidents::OPERATOR_COLUMNS)?;
         }
         MonitoringCommand::SupportBundle { file, logs_command } => {
             let up_logs =

@@ -38,7 +38,7 @@ pub(super) fn print_usage(output: OutputFormat, usage: &ClusterUsage) -> Result<
         size("memory", memory.used_bytes, memory.budget_bytes),
         size("storage", storage.used_bytes, storage.quota_bytes),
         ["objects".to_owned(), storage.used_keys.to_string(), quota_keys],
-        ["CPU time".to_owned(), format_duration(usage.cpu_seconds.round() as u64), "-".to_owned()],
+        ["Busy time".to_owned(), format_duration(usage.cpu_seconds.round() as u64), "-".to_owned()],
     ];
     rows.extend(usage.limits.iter().map(|(name, value)| {
         let (name, limit) = match (name.strip_suffix("_bytes"), name.strip_suffix("_seconds")) {

@@ -19,6 +19,7 @@ fn resources(memory_free_percent: u64, disk_free_percent: u64) -> Option<CellRes
         memory_free_bytes: memory_free_percent * GIB,
         disk_total_bytes: 100 * GIB,
         disk_free_bytes: disk_free_percent * GIB,
+        cpu_pressure_percent: None,
     })
 }
 

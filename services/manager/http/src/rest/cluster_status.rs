@@ -6,8 +6,11 @@ use std::time::Duration;
 
 use axum::Json;
 use axum::extract::State;
+use base_clock::Timestamp;
+use fleet_model::cluster_health::{HOST_BUSY, HealthReason};
 use fleet_model::cluster_status::{
-    ClusterCondition, ClusterStatus, CountNodes, FailingBalancer, FailingBalancersQuery,
+    ClusterCondition, ClusterStatus, CountNodes, FailingBalancer, FailingBalancersQuery, RejectedJoin,
+    RequestProblems, RequestProblemsQuery, WebhookProblem,
 };
 use fleet_model::{Cluster, ClusterQuery, ClusterState, MachineState, NodePool, NodePoolState};
 use manager_db::MAX_POOLS;
@@ -20,8 +23,11 @@ use super::{ApiResult, permissions};
 /// The status is most useful when the cluster does not respond, so it does not wait long.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// A condition names this many pools or load balancers, and counts the others.
+/// A condition names this many culprits, such as pools, and counts the others.
 const MAX_CULPRITS: usize = 3;
+
+/// A rejected join makes `JoinsAccepted` false for this long. A node's service tries again much sooner.
+const JOIN_PROBLEM_LIFETIME: Duration = Duration::from_secs(3600);
 
 #[utoipa::path(get, path = "/api/v1/organizations/{organization}/clusters/{cluster}/status", operation_id = "get_cluster_status",
     description = "Returns the cluster's endpoint, zones, nodes and conditions. It does not wake the cluster.",
@@ -40,23 +46,29 @@ pub(super) async fn get(
     let cells = state.db.cells().await?.into_iter().filter(|cell| cluster.cells.contains(&cell.id));
     let zones: BTreeSet<String> = cells.map(|cell| cell.zone).filter(|zone| !zone.is_empty()).collect();
 
-    let is_suspended = state.db.subscription(ctx.organization.id).await?.suspended;
-    let obstacle = match (&cluster.unavailable, &cluster.hibernation) {
-        _ if is_suspended => Some("the organization is suspended".to_owned()),
-        _ if cluster.state != ClusterState::Ready => {
-            Some(format!("the cluster is {}", cluster.state.as_str()))
-        }
-        (_, Some(_)) => Some("the cluster was hibernated manually".to_owned()),
-        (reason, None) => reason.clone(),
+    let observed = state.observed.observation(&cluster);
+    let obstacle = obstacle(&cluster);
+    let is_available = match cluster.health.reason {
+        Some(HealthReason::NotReported) => None,
+        _ => Some(obstacle.is_none()),
     };
 
-    let (nodes, failing_balancers) = match obstacle {
-        Some(_) => (None, None),
+    let (nodes, failing_balancers, request_problems) = match obstacle {
+        Some(_) => (None, None, None),
         None => tokio::join!(
             ask(&state, &cluster, CountNodes {}),
-            ask(&state, &cluster, FailingBalancersQuery {})
+            ask(&state, &cluster, FailingBalancersQuery {}),
+            request_problems(&state, &cluster),
         ),
     };
+    let webhook_problems = match &request_problems {
+        Some(problems) => Some(webhook_problems(&state, &ctx, &problems.webhooks).await?),
+        None => None,
+    };
+    let rejected_joins = request_problems
+        .filter(|_| *ctx.scope() == AccessScope::WholeCluster)
+        .map(|problems| problems.rejected_joins);
+
     let pools = state.db.pools(cluster.id, "", MAX_POOLS).await?;
     let pool_problems = pools.iter().filter_map(pool_problem).collect();
     let balancer_problems = match failing_balancers {
@@ -68,18 +80,18 @@ pub(super) async fn get(
         Some(id) => state.db.operation(ctx.organization.id, id).await?.map(|row| row.operation),
         None => None,
     };
-    let healthy =
-        cluster.cells.iter().filter(|cell| state.observed.outage(cluster.id, **cell).is_none()).count();
+    let healthy = observed.healthy_replicas;
+    let is_reported = observed.is_reported;
 
     let row = state.db.cluster_row(cluster.id).await?;
     let is_confirmed = row.is_some_and(|row| row.assigned_generation >= row.generation);
 
     let conditions = vec![
-        condition("Available", Some(obstacle.is_none()), obstacle),
+        condition("Available", is_available, obstacle),
         condition(
             "ReplicasHealthy",
-            Some(healthy >= usize::from(cluster.replicas)),
-            Some(format!("{healthy} of {} replicas are healthy", cluster.replicas)),
+            is_available.map(|_| healthy >= usize::from(cluster.replicas)),
+            is_available.map(|_| format!("{healthy} of {} replicas are healthy", cluster.replicas)),
         ),
         condition(
             "NodesReady",
@@ -88,6 +100,13 @@ pub(super) async fn get(
         ),
         health("NodePoolsHealthy", Some(pool_problems)),
         health("LoadBalancersHealthy", balancer_problems),
+        health("WebhooksHealthy", webhook_problems),
+        condition(
+            "HostsResponsive",
+            is_reported.then_some(!observed.is_host_busy),
+            observed.is_host_busy.then(|| HOST_BUSY.to_owned()),
+        ),
+        health("JoinsAccepted", rejected_joins.as_deref().map(|joins| join_problems(joins, state.now()))),
         condition(
             "Progressing",
             Some(operation.is_some()),
@@ -115,7 +134,64 @@ pub(super) async fn get(
         nodes,
         conditions,
         caller_namespaces,
+        rejected_joins: rejected_joins.unwrap_or_default(),
     }))
+}
+
+/// Returns the reason why the cluster does not serve requests.
+fn obstacle(cluster: &Cluster) -> Option<String> {
+    if cluster.state != ClusterState::Ready {
+        return Some(format!("the cluster is {}", cluster.state.as_str()));
+    }
+    cluster.health.is_stopped().then(|| cluster.health.message.clone())
+}
+
+/// Combines the problems of the replicas that respond. Returns `None` if none does.
+async fn request_problems(state: &LifecycleState, cluster: &Cluster) -> Option<RequestProblems> {
+    let query = cell_calls::query_all(state, cluster, &RequestProblemsQuery {});
+    let responses = tokio::time::timeout(QUERY_TIMEOUT, query).await.ok()?.ok()?;
+    let mut all = responses.into_iter().flatten().reduce(|mut all, replica| {
+        all.webhooks.extend(replica.webhooks);
+        all.rejected_joins.extend(replica.rejected_joins);
+        all
+    })?;
+
+    // Of the entries for one webhook, a failure comes first and is kept.
+    all.webhooks.sort_by_cached_key(|webhook| (webhook.name.clone(), webhook.error.is_none()));
+    all.webhooks.dedup_by(|later, first| later.name == first.name);
+    all.rejected_joins.sort_by_key(|join| std::cmp::Reverse(join.time));
+    all.rejected_joins.truncate(RejectedJoin::MAX_LISTED);
+    Some(all)
+}
+
+/// Describes the webhooks that fail or are slow. A caller who may not read their configurations learns what happens to
+/// requests, but no names and no errors.
+async fn webhook_problems(
+    state: &LifecycleState,
+    ctx: &ClusterContext,
+    webhooks: &[WebhookProblem],
+) -> ApiResult<Vec<String>> {
+    if webhooks.is_empty() {
+        return Ok(Vec::new());
+    }
+    let data_access = require_data_access(state, &ctx.caller, &ctx.organization, &ctx.cluster).await;
+    let may_read = permissions::is_allowed(data_access)? && *ctx.scope() == AccessScope::WholeCluster;
+
+    let describe = |WebhookProblem { name, error, is_ignored, duration_ms }: &WebhookProblem| {
+        let subject = if may_read { format!("webhook {name}") } else { "an admission webhook".to_owned() };
+        let seconds = Duration::from_millis(*duration_ms).as_secs_f64();
+        let Some(error) = error else { return format!("{subject} took {seconds:.1} s to respond") };
+        let effect = if *is_ignored { "was ignored" } else { "the request was rejected" };
+        let cause = if may_read { format!(": {error}") } else { String::new() };
+        format!("{subject} failed after {seconds:.1} s, and {effect}{cause}")
+    };
+    Ok(webhooks.iter().map(describe).collect())
+}
+
+fn join_problems(joins: &[RejectedJoin], now: Timestamp) -> Vec<String> {
+    let is_recent =
+        |join: &&RejectedJoin| now.duration_since(join.time).unsigned_abs() < JOIN_PROBLEM_LIFETIME;
+    joins.iter().filter(is_recent).map(RejectedJoin::describe).collect()
 }
 
 /// Returns the URL of the cluster's kubeconfigs, and the TLS server name if the URL does not work without it.

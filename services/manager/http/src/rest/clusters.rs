@@ -9,13 +9,14 @@ use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query, State};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use base_ids::{ClusterId, OperationId};
+use fleet_model::cluster_health::HealthState;
 use fleet_model::{Cluster, CreateCluster, Operation, Page, Role, UpdateCluster};
 use manager_core::problem::ApiError;
 use manager_db::ForkOrigin;
 use manager_identity::cluster_access;
 use manager_lifecycle::deletion::{self, DeletionRequest};
 use manager_lifecycle::settings::{self, SettingsChange};
-use manager_lifecycle::{LifecycleState, clusters, isolation, names, observe};
+use manager_lifecycle::{LifecycleState, clusters, isolation, observe};
 use serde::Deserialize;
 
 use super::ApiResult;
@@ -27,27 +28,52 @@ use super::filter::{ListFilter, filtered_page};
 /// Response header with the ID of the operation that a request started.
 const OPERATION_HEADER: HeaderName = HeaderName::from_static("roadstead-operation");
 
+/// Selects clusters by their health.
+#[derive(Debug, Deserialize, utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(super) struct HealthFilter {
+    /// Return only the clusters whose `health.state` has this value.
+    #[param(value_type = Option<HealthState>)]
+    health: Option<String>,
+}
+
+impl HealthFilter {
+    /// Refuses a misspelled value, which serde would read as `unknown`.
+    pub(super) fn state(&self) -> ApiResult<Option<HealthState>> {
+        let invalid = || {
+            let states = HealthState::ALL.map(HealthState::as_str).join(", ");
+            ApiError::Invalid(format!("health must be one of {states}"))
+        };
+        self.health.as_deref().map(|text| HealthState::parse(text).ok_or_else(invalid)).transpose()
+    }
+}
+
 #[utoipa::path(get, path = "/api/v1/organizations/{organization}/clusters", operation_id = "list_clusters",
-    params(("organization" = String, Path), ListFilter, PageQuery),
+    params(("organization" = String, Path), ListFilter, HealthFilter, PageQuery),
     responses((status = 200, body = Page<Cluster>)))]
 pub(super) async fn list(
     state: State<Arc<LifecycleState>>,
     ctx: OrganizationContext,
     filter: ListFilter,
+    health: Result<Query<HealthFilter>, QueryRejection>,
     query: PageQuery,
 ) -> ApiResult<Json<Page<Cluster>>> {
-    let db = &state.db;
+    let health = health.map_err(|error| ApiError::Invalid(error.body_text()))?.state()?;
+    let state: &LifecycleState = &state;
     let organization = ctx.organization.id;
     let only = ctx.only_cluster();
-    let fetch =
-        |after: String, limit: i64| async move { db.clusters(organization, only, &after, limit).await };
-    let visible = ctx.visible_clusters(&state, None).await?;
-    let is_selected =
-        |item: &Cluster| visible.contains(item.id) && filter.matches(item.name.as_str(), &item.labels);
-    let Json(Page { items, next }) =
-        filtered_page(&query, |item: &Cluster| item.name.to_string(), is_selected, fetch).await?;
-    let items = items.into_iter().map(|cluster| observe::with_status(&state, cluster)).collect();
-    Ok(Json(Page { items, next }))
+    let fetch = |after: String, limit: i64| async move {
+        let clusters = state.db.clusters(organization, only, &after, limit).await?;
+        Ok(clusters.into_iter().map(|cluster| observe::with_status(state, cluster)).collect())
+    };
+
+    let visible = ctx.visible_clusters(state, None).await?;
+    let is_selected = |item: &Cluster| {
+        visible.contains(item.id)
+            && filter.matches(item.name.as_str(), &item.labels)
+            && health.is_none_or(|expected| item.health.state == expected)
+    };
+    filtered_page(&query, |item: &Cluster| item.name.to_string(), is_selected, fetch).await
 }
 
 #[utoipa::path(post, path = "/api/v1/organizations/{organization}/clusters", operation_id = "create_cluster", request_body = CreateCluster,
@@ -95,7 +121,7 @@ pub(super) async fn create_from(
     let (cluster, operation) =
         clusters::create(&state, organization, id, new_id.is_retry, request, origin).await?;
     crate::rest::access_entries::add_creator(&state, &ctx.caller, ctx.role, &cluster).await?;
-    let cluster = names::with_endpoint(&state, cluster);
+    let cluster = observe::with_status(&state, cluster);
     Ok((StatusCode::CREATED, operation.map(operation_header).unwrap_or_default(), Json(cluster)))
 }
 
@@ -115,9 +141,35 @@ pub(super) async fn update(
     ctx: ClusterContext,
     JsonBody(change): JsonBody<UpdateCluster>,
 ) -> ApiResult<Json<Cluster>> {
+    authorize_update(&state, &ctx, &change).await?;
     let cluster =
         clusters::update(&state, &ctx.organization, ctx.cluster, &change, ctx.role >= Role::Admin).await?;
-    Ok(Json(names::with_endpoint(&state, cluster)))
+    Ok(Json(observe::with_status(&state, cluster)))
+}
+
+/// Requires a grant of an operator who takes away a dedicated cell or replaces a part of the network, which also
+/// enforces NetworkPolicies and encrypts the traffic between nodes.
+pub(super) async fn authorize_update(
+    state: &LifecycleState,
+    ctx: &ClusterContext,
+    change: &UpdateCluster,
+) -> ApiResult<()> {
+    // The pattern names every field, so that the compiler points here when one is added.
+    let UpdateCluster {
+        name: _,
+        labels: _,
+        deletion_protection: _,
+        isolation,
+        custom_pod_network,
+        custom_service_proxy,
+        custom_dns,
+    } = change;
+    let changes_network =
+        custom_pod_network.is_some() || custom_service_proxy.is_some() || custom_dns.is_some();
+    if changes_network || isolation.is_some_and(|isolation| isolation != fleet_model::Isolation::Dedicated) {
+        cluster_access::require_grant(state, &ctx.caller, &ctx.organization, ctx.cluster.id).await?;
+    }
+    Ok(())
 }
 
 #[utoipa::path(post, path = "/api/v1/organizations/{organization}/clusters/{cluster}/release", operation_id = "release_cluster",

@@ -15,7 +15,7 @@ use manager_core::problem::ApiError;
 use manager_db::ClusterRow;
 use manager_identity::cluster_access::ClusterNeed;
 use manager_lifecycle::deletion::{self, DeletionRequest};
-use manager_lifecycle::{LifecycleState, names};
+use manager_lifecycle::{LifecycleState, observe};
 use serde::Deserialize;
 
 use super::access::OrganizationContext;
@@ -59,7 +59,7 @@ pub(super) async fn list(
     let mut selected = Vec::new();
     for cluster in items {
         if selection.recoverable != Some(true) || may_recover(&state, &ctx, &cluster).await? {
-            selected.push(names::with_endpoint(&state, cluster));
+            selected.push(observe::with_status(&state, cluster));
         }
     }
     Ok(Json(Page { items: selected, next }))
@@ -94,7 +94,7 @@ pub(super) async fn recover(
     }
     let row = find(&state, &ctx, &path.1).await?;
     let code = if row.assigned_generation < row.generation { StatusCode::ACCEPTED } else { StatusCode::OK };
-    Ok((code, Json(names::with_endpoint(&state, row.cluster))))
+    Ok((code, Json(observe::with_status(&state, row.cluster))))
 }
 
 #[utoipa::path(delete, path = "/api/v1/organizations/{organization}/deleted-clusters/{id}", operation_id = "purge_deleted_cluster",

@@ -13,7 +13,7 @@ use manager_core::CoreState;
 use manager_core::problem::{ApiError, FieldErrors};
 use manager_identity::auth::Caller;
 use manager_lifecycle::driver::drive_soon;
-use manager_lifecycle::{LifecycleState, cell_calls, names};
+use manager_lifecycle::{LifecycleState, cell_calls, observe};
 
 use super::ApiResult;
 use super::access::ClusterContext;
@@ -37,7 +37,7 @@ pub(super) async fn hibernate(
 
     set(&state, &ctx, Some(&request.reason)).await?;
     let row = state.db.cluster_row(ctx.cluster.id).await?.ok_or(ApiError::NotFound("cluster"))?;
-    Ok(Json(names::with_endpoint(&state, row.cluster)))
+    Ok(Json(observe::with_status(&state, row.cluster)))
 }
 
 #[utoipa::path(post, path = "/api/v1/organizations/{organization}/clusters/{cluster}/wake", operation_id = "wake_cluster",
@@ -61,8 +61,9 @@ pub(super) async fn wake(
             async move { cell.wake_cluster(request).await }
         })
         .await?;
+        state.observed.await_wake_report(&row.cluster).await;
     }
-    Ok((code, Json(names::with_endpoint(&state, row.cluster))))
+    Ok((code, Json(observe::with_status(&state, row.cluster))))
 }
 
 /// Rejects every caller except the operator while the operator has hibernated the cluster.

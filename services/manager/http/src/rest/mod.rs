@@ -37,6 +37,7 @@ mod fleet_key;
 mod fleet_members;
 mod hibernation;
 pub mod idempotency;
+mod incidents;
 mod key_rotation;
 mod machines;
 mod node_binary;

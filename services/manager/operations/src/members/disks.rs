@@ -10,7 +10,7 @@ use base_ids::{CellId, FleetMemberId};
 use base_mtls::Peer;
 use fleet_model::fleet::FleetMember;
 use fleet_model::member_disk::{DiskHistory, DiskVerdict, MemberDisks, ReportedDisk};
-use fleet_model::safeguards::{Safeguard, SafeguardFinding, SafeguardMode};
+use fleet_model::safeguards::{DiskCandidate, FindingRemedy, Safeguard, SafeguardFinding, SafeguardMode};
 use fleet_rpc::{ReportDiskRequest, ReportDiskResponse};
 use futures::future::BoxFuture;
 use manager_core::problem::{ApiError, MAX_PATCH_ATTEMPTS, concurrent_modification};
@@ -148,7 +148,16 @@ pub(crate) async fn findings(
             continue;
         };
         for refused in row.disks.refused.iter().filter(|refused| !refused.is_settled) {
+            let disks = [(&row.disks.accepted, false), (&refused.disk, true)].map(|(disk, is_copy)| {
+                DiskCandidate { id: disk.history.id().to_owned(), host: disk.host.clone(), is_copy }
+            });
+            let remedy = FindingRemedy {
+                member_id: Some(row.member.to_string()),
+                disks: disks.into_iter().filter(|disk| !disk.id.is_empty()).collect(),
+                ..FindingRemedy::default()
+            };
             findings.push(SafeguardFinding {
+                remedy,
                 safeguard: Safeguard::MemberIdentity,
                 member: Some(name.clone()),
                 cluster: None,

@@ -71,6 +71,7 @@ impl OwnershipState {
             safeguard: Safeguard::FleetOwner,
             member: None,
             cluster: None,
+            remedy: Default::default(),
             message: format!(
                 "two copies of the managers' database exist: {evidence}; stop all managers, and run `roadstead fleet \
                  take-over` with the database that you keep"

@@ -201,6 +201,20 @@ impl HealthFleet {
         self.send("GET", &format!("/api/v1/cells/{cell}/stop-check"), None).await["without_quorum"].clone()
     }
 
+    /// Waits until the cluster and the list both show this state and reason.
+    async fn expect_health(&self, state: &str, reason: Option<&str>) {
+        let health = async || self.send("GET", &format!("{CLUSTERS}/demo"), None).await["health"].take();
+        WAIT.assert(state, async || {
+            let actual = health().await;
+            actual["state"] == state && actual["reason"].as_str() == reason
+        })
+        .await;
+
+        let selected = self.send("GET", &format!("{CLUSTERS}?health={state}"), None).await;
+        assert_eq!(selected["items"][0]["health"], health().await);
+        assert_eq!(self.send("GET", &format!("{CLUSTERS}?health=creating"), None).await["items"], json!([]));
+    }
+
     async fn replica_health(&self) -> Value {
         self.send("GET", &format!("{CLUSTERS}/demo/status"), None).await["conditions"][1]["message"].clone()
     }
@@ -351,4 +365,138 @@ async fn managers_share_what_they_and_the_gateways_observe() {
     fleet.report_links_down(1, &[]);
     fleet.managers.remove(0).stop().await;
     fleet.expect_problems(&["manager manager-1 sends no heartbeats"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cluster_has_one_health_and_its_conditions_name_the_cause() {
+    use fleet_model::ClusterQuery;
+    use fleet_model::cluster_status::RequestProblemsQuery;
+    use fleet_rpc::TenantProblems;
+
+    let dir = tempfile::tempdir().unwrap();
+    let fleet = HealthFleet::start(DatabaseUrl::Sqlite(dir.path().join("manager.db")), 1).await;
+    let harness = &fleet.managers[0];
+    let admin = harness.member("red", "ann@red.example", "admin").await;
+    fleet.expect_health("healthy", None).await;
+    harness.send(&admin, "GET", &format!("{CLUSTERS}?health=helthy"), None).await.expect_status(400);
+
+    // One replica's requests are enough to show a problem.
+    let cell = &fleet.cells[1].1;
+    cell.set_problems(fleet.cluster, TenantProblems { failing_webhooks: 1, ..TenantProblems::default() });
+    fleet.expect_health("degraded", Some("WebhookFailing")).await;
+
+    let webhook =
+        json!({"name": "check.example.com", "error": "timeout", "is_ignored": true, "duration_ms": 8000});
+    let join = json!({"token_id": "abcdef", "address": "192.0.2.1", "time": harness.now()});
+    let problems = json!({"webhooks": [webhook], "rejected_joins": [join]});
+    cell.set_query_response(RequestProblemsQuery::NAME, problems.to_string());
+    let refusal =
+        "the machine at 192.0.2.1 tried to join with the token abcdef, which is revoked, expired or mistyped";
+    for (caller, kind, message) in [
+        (&admin, "WebhooksHealthy", "webhook check.example.com failed after 8.0 s, and was ignored: timeout"),
+        (&fleet.operator, "WebhooksHealthy", "an admission webhook failed after 8.0 s, and was ignored"),
+        (&fleet.operator, "JoinsAccepted", refusal),
+    ] {
+        let status = harness.send(caller, "GET", &format!("{CLUSTERS}/demo/status"), None).await.body;
+        let expected = json!({"type": kind, "status": "False", "message": message});
+        assert!(status["conditions"].as_array().unwrap().contains(&expected), "{expected}: {status}");
+    }
+    cell.set_problems(fleet.cluster, TenantProblems::default());
+
+    fleet.set_disks_stalled(&[0], true).await;
+    fleet.expect_health("degraded", Some("ReplicaDown")).await;
+    fleet.set_disks_stalled(&[1], true).await;
+    fleet.expect_health("unavailable", Some("ControlPlaneDown")).await;
+    fleet.set_disks_stalled(&[0, 1], false).await;
+
+    let suspension = json!({"suspended": true, "suspension_reason": "unpaid"});
+    fleet.send("PATCH", "/api/v1/organizations/red/subscription", Some(suspension)).await;
+    fleet.expect_health("suspended", Some("OrganizationSuspended")).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs PostgreSQL; run `cargo xtask test --system`"]
+async fn an_outage_becomes_an_incident_with_its_cause_and_cells() {
+    let mut postgres = TestPostgres::start().unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let sqlite = DatabaseUrl::Sqlite(dir.path().join("manager.db"));
+    tokio::join!(
+        record_an_outage(sqlite),
+        record_an_outage(DatabaseUrl::Postgres(postgres.database().unwrap()))
+    );
+}
+
+async fn record_an_outage(database: DatabaseUrl) {
+    let fleet = HealthFleet::start(database, 1).await;
+    let harness = &fleet.managers[0];
+    let admin = harness.member("red", "ann@red.example", "admin").await;
+    let incidents = async |query: &str| {
+        fleet.send("GET", &format!("/api/v1/fleet/incidents{query}"), None).await["items"].take()
+    };
+
+    fleet.set_disks_stalled(&[0, 1], true).await;
+    WAIT.assert("the incident begins", async || incidents("").await != json!([])).await;
+    assert_eq!(incidents("").await[0]["ended_at"], Value::Null);
+    fleet.set_disks_stalled(&[0, 1], false).await;
+    WAIT.assert("the incident ends", async || incidents("").await[0]["ended_at"].is_string()).await;
+
+    let mut incident = incidents("").await[0].take();
+    let actual = ["cause", "cells", "clusters"].map(|field| incident[field].clone());
+    assert_eq!(actual, [json!("DiskStalled"), json!(["cell-a", "cell-b"]), json!(["red/demo"])]);
+
+    harness.organization("blue").await;
+    for (query, expected) in [
+        ("?cell=cell-b".to_owned(), 1),
+        ("?cell=cell-c".to_owned(), 0),
+        ("?cell=cell".to_owned(), 0),
+        ("?organization=red".to_owned(), 1),
+        ("?organization=blue".to_owned(), 0),
+        (format!("?cluster={}", fleet.cluster), 1),
+        (format!("?cluster={}&organization=blue", fleet.cluster), 0),
+        (format!("?cluster={}", ClusterId::generate()), 0),
+    ] {
+        assert_eq!(incidents(&query).await.as_array().unwrap().len(), expected, "{query}");
+    }
+
+    incident.as_object_mut().unwrap().remove("cells");
+    let own =
+        harness.send(&admin, "GET", &format!("{CLUSTERS}/demo/incidents"), None).await.expect_status(200);
+    assert_eq!(own.body["items"], json!([incident]));
+}
+
+scenarios!(a_restart_records_the_outage_of_the_managers_for_90_days);
+
+async fn a_restart_records_the_outage_of_the_managers_for_90_days(harness: &Harness) {
+    use manager_db::IncidentScope;
+    use manager_lifecycle::incidents::IncidentRecorder;
+
+    let state = &harness.manager.state;
+    let red = harness.organization("red").await;
+    let blue = harness.organization("blue").await;
+    let id = harness.cluster(red.id, "demo").await;
+    harness.cluster(blue.id, "other").await;
+    WAIT.assert("a heartbeat is stored", async || state.db.incident_heartbeat().await.unwrap().is_some())
+        .await;
+
+    // A new recorder stands for a manager that has just started.
+    let restart_after = async |seconds: u64| {
+        harness.advance(seconds);
+        IncidentRecorder::default().run_round(state).await.unwrap();
+        let mut incidents = state.db.incidents(IncidentScope::Cluster(id), None, "", 10).await.unwrap();
+        // The cell of these clusters does not exist, which is another incident.
+        incidents.retain(|incident| incident.cause.as_str() == "ManagersDown");
+        incidents
+    };
+    assert_eq!(restart_after(5).await, []);
+
+    let stopped_at = harness.now();
+    let incident = restart_after(420).await.remove(0);
+    assert_eq!(incident.started_at.as_second(), stopped_at.as_second());
+    assert_eq!(incident.ended_at.unwrap().as_second(), harness.now().as_second());
+    assert_eq!(incident.clusters, ["red/demo"]);
+    let all = state.db.incidents(IncidentScope::Fleet, None, "", 10).await.unwrap();
+    assert!(all.iter().any(|other| other.id == incident.id && other.cluster_count == 2), "{all:?}");
+
+    assert!(restart_after(89 * 86_400).await.contains(&incident));
+    assert!(!restart_after(2 * 86_400).await.contains(&incident));
 }

@@ -459,6 +459,10 @@ async fn discover(
             Err(AgentError::TokenUnknown { .. }) if started.elapsed() < SIGNING_TIMEOUT => {
                 tokio::time::sleep(SIGNING_POLL_INTERVAL).await;
             }
+            Err(error @ (AgentError::TokenUnknown { .. } | AgentError::TokenSignature { .. })) => {
+                report_invalid_token(target, &token.id).await;
+                return Err(error);
+            }
             result => break result?,
         }
     };
@@ -470,6 +474,17 @@ async fn discover(
         return Err(AgentError::ClusterInfo { reason: "its CA changed between two reads".to_owned() });
     }
     Ok(ca_pem)
+}
+
+/// Lets the cluster know that a machine has failed to join with this token, by sending a request that it rejects. The
+/// server is not verified, so the request has only the token's public ID, and zeros in place of the secret.
+async fn report_invalid_token(target: &ServerTarget, id: &str) {
+    let request = async {
+        let client =
+            ApiConnector::insecure(target.clone()).ok()?.client(Some(&format!("{id}.{:016}", 0))).ok()?;
+        read_cluster_info(&client, target).await.ok()
+    };
+    let _ = tokio::time::timeout(SIGNING_TIMEOUT, request).await;
 }
 
 async fn read_cluster_info(

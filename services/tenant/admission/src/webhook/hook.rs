@@ -20,6 +20,8 @@ pub(crate) struct ParsedWebhook {
     /// An ID that is unique in the cluster, even if a configuration has two webhooks with the same name.
     pub(crate) id: String,
     pub(crate) configuration: String,
+    /// The revision of the configuration.
+    pub(crate) revision: u64,
     pub(crate) name: String,
     pub(crate) matcher: RequestMatcher,
     pub(crate) conditions: MatchConditions,
@@ -57,6 +59,7 @@ pub(crate) fn parse_all(configuration: &Object) -> Vec<ParsedWebhook> {
         ParsedWebhook {
             id,
             configuration: configuration.header.name.to_string(),
+            revision: configuration.header.revision,
             name,
             matcher: RequestMatcher::parse(hook, "rules", None),
             conditions: MatchConditions::parse(

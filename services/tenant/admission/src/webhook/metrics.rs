@@ -13,8 +13,10 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
+use tokio::time::Instant;
 
 use super::call::WebhookError;
+use super::problems::{BadWebhookCall, WebhookProblems, WebhookSource};
 
 /// Maximum distinct webhook names in the metrics. Series are never removed, so further names are not
 /// recorded.
@@ -59,6 +61,7 @@ pub struct WebhookMetrics {
     rejections: Family<RejectionLabels, Gauge>,
     fail_open: Family<FailOpenLabels, Gauge>,
     names: Arc<Mutex<HashSet<String>>>,
+    problems: Arc<Mutex<WebhookProblems>>,
     /// Receives the failed calls, including those that their failure policy ignores.
     pub error_log: tenant_client::ErrorLog,
 }
@@ -71,6 +74,7 @@ impl Default for WebhookMetrics {
             rejections: Family::default(),
             fail_open: Family::default(),
             names: Arc::default(),
+            problems: Arc::default(),
             error_log: tenant_client::ErrorLog::default(),
         }
     }
@@ -79,6 +83,9 @@ impl Default for WebhookMetrics {
 /// The description of one webhook call, for metric labels.
 pub(super) struct CallInfo<'a> {
     pub(super) hook: &'a str,
+    /// The name and the revision of the webhook's configuration.
+    pub(super) configuration: &'a str,
+    pub(super) revision: u64,
     /// `admit` or `validating`
     pub(super) r#type: &'static str,
     pub(super) operation: &'static str,
@@ -92,7 +99,9 @@ impl WebhookMetrics {
         duration: Duration,
         failure: Option<&WebhookError>,
     ) {
-        let CallInfo { hook, r#type, operation, fails_open } = *info;
+        self.track_problem(info, duration, failure);
+
+        let CallInfo { hook, r#type, operation, fails_open, .. } = *info;
         match failure {
             Some(WebhookError::CallFailed { message, .. }) => {
                 let effect = if fails_open { "ignored" } else { "request rejected" };
@@ -132,6 +141,45 @@ impl WebhookMetrics {
         let labels = CallLabels { name, r#type, operation, rejected };
         self.durations.get_or_create(&labels).observe(duration.as_secs_f64());
         self.requests.get_or_create(&(labels, CodeLabel { code })).inc();
+    }
+
+    fn track_problem(&self, info: &CallInfo<'_>, duration: Duration, failure: Option<&WebhookError>) {
+        let CallInfo { hook, configuration, revision, fails_open, .. } = *info;
+        // A denial is the webhook's job, and a client can cause the internal errors.
+        let error = match failure {
+            Some(WebhookError::CallFailed { message, .. }) => Some(message.as_str()),
+            Some(WebhookError::Denied(_) | WebhookError::Internal(_)) | None => None,
+        };
+        if !WebhookProblems::is_bad(duration, error) {
+            return self
+                .problems
+                .lock()
+                .record_good(|source| source.revision == revision && source.name == hook);
+        }
+
+        let collection = match info.r#type {
+            "admit" => "mutatingwebhookconfigurations",
+            _ => "validatingwebhookconfigurations",
+        };
+        let source = WebhookSource {
+            collection,
+            configuration: configuration.to_owned(),
+            revision,
+            name: hook.to_owned(),
+        };
+        let error = error.map(str::to_owned);
+        self.problems.lock().record_bad(BadWebhookCall {
+            source,
+            error,
+            fails_open,
+            duration,
+            time: Instant::now(),
+        });
+    }
+
+    /// Returns the last bad call of each webhook that has not recovered. Its configuration may have changed since.
+    pub fn bad_calls(&self) -> Vec<BadWebhookCall> {
+        self.problems.lock().current(Instant::now())
     }
 
     fn try_track_name(&self, hook: &str) -> bool {

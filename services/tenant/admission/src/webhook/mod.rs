@@ -11,6 +11,7 @@ mod breaker;
 mod call;
 mod hook;
 mod metrics;
+mod problems;
 mod review;
 #[cfg(test)]
 mod tests;
@@ -97,6 +98,8 @@ fn call_info<'a>(
 ) -> CallInfo<'a> {
     CallInfo {
         hook: &hook.name,
+        configuration: &hook.configuration,
+        revision: hook.revision,
         r#type,
         operation: attributes.operation.as_str(),
         fails_open: hook.fails_open,

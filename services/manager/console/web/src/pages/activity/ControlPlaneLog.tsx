@@ -4,7 +4,7 @@ import type { ControlPlaneLogEntry } from "../../api/types";
 import { capitalized } from "../../ui/units";
 import { LogSearch, sinceFilter } from "./LogSearch";
 
-const COMPONENTS = ["webhook", "scheduler", "controller"].map((value) => ({ value, text: capitalized(value) }));
+const COMPONENTS = ["webhook", "scheduler", "controller", "join"].map((value) => ({ value, text: capitalized(value) }));
 
 export default function ControlPlaneLog({ path }: { path: string }) {
   return (

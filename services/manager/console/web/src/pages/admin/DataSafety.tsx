@@ -2,7 +2,7 @@
 
 import { useState } from "react";
 import * as calls from "../../api/calls";
-import type { FleetMember, FleetStatus } from "../../api/types";
+import type { FindingRemedy, FleetMember, FleetStatus } from "../../api/types";
 import { Button, Card, Note, TextField } from "../../ui/basics";
 import { RadioField } from "../../ui/controls";
 import type { FieldSpec } from "../../ui/fields";
@@ -10,7 +10,6 @@ import { ConfirmDialog, FormDialog } from "../../ui/overlays";
 import { formatTime } from "../../ui/units";
 import { refreshFleet } from "../Polled";
 import { ResourceCard } from "../Resource";
-import { diskConflict, stateConflict } from "./findings";
 
 const safeguards: readonly FieldSpec[] = [
   ["fleet_owner", "Stop a copy of the fleet"],
@@ -50,11 +49,11 @@ export function DataSafety({ status }: { status: FleetStatus }) {
           The brake is released. Apply it during an incident, so that nothing is purged, pruned or deleted in a cloud.
         </p>
       )}
-      {findings.map(({ message }) => (
+      {findings.map(({ message, remedy = {} }) => (
         <Note key={message} tone="bad">
           <p>{message}</p>
-          <ChooseDisk message={message} members={status.members} />
-          <AcceptState message={message} />
+          <ChooseDisk remedy={remedy} members={status.members} />
+          <AcceptState remedy={remedy} />
         </Note>
       ))}
       {waiting.length > 0 && (
@@ -64,16 +63,15 @@ export function DataSafety({ status }: { status: FleetStatus }) {
   );
 }
 
-function ChooseDisk({ message, members }: { message: string; members: readonly FleetMember[] }) {
+function ChooseDisk({ remedy, members }: { remedy: FindingRemedy; members: readonly FleetMember[] }) {
   const [chosen, setChosen] = useState("");
-  const conflict = diskConflict(message);
-  const member = members.find(({ role, name }) => role === conflict?.role && name === conflict.name);
-  if (!conflict || !member) return null;
+  const member = members.find(({ id }) => id === remedy.member_id);
+  if (!member) return null;
 
-  const options = conflict.disks.map(({ id, host, isCopy }) => ({
+  const options = (remedy.disks ?? []).map(({ id, host, is_copy }) => ({
     value: id,
     text: `${id} on ${host}`,
-    hint: isCopy
+    hint: is_copy
       ? "The old or cloned disk, which lacks later writes. Stop the process on the other disk first."
       : "The disk that the fleet uses now.",
   }));
@@ -92,11 +90,9 @@ function ChooseDisk({ message, members }: { message: string; members: readonly F
   );
 }
 
-function AcceptState({ message }: { message: string }) {
-  const cluster = stateConflict(message);
-  if (!cluster) return null;
+function AcceptState({ remedy: { can_accept_state, organization, cluster_name: name } }: { remedy: FindingRemedy }) {
+  if (!can_accept_state || !organization || !name) return null;
 
-  const { organization, name } = cluster;
   return (
     <ConfirmDialog
       title={`Continue ${organization}/${name} from its replicas?`}

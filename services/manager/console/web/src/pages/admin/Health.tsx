@@ -6,6 +6,7 @@ import { bytes } from "../../kube/format";
 import { Card, Definitions, Note } from "../../ui/basics";
 import { Stat } from "../../ui/layout";
 import { formatDuration } from "../../ui/units";
+import { FleetIncidents } from "../Incidents";
 import { Polled } from "../Polled";
 import { QuarantinedClusters } from "../Quarantine";
 import { freeBytes } from "./capacity";
@@ -34,6 +35,7 @@ const REMEDIES: Record<string, string> = {
   RoadsteadDedicatedCellNeeded: "Add dedicated cells.",
   RoadsteadReplicasWithoutQuorum: "Check the network between the cells.",
   RoadsteadReplicasUnreadable: "The cell's log names the file and the remedy.",
+  RoadsteadHostBusy: "Look for other processes on that machine. If the cell itself is busy, add a cell.",
   RoadsteadSlowDisk: "Give the cell its own SSD, or drain it.",
   RoadsteadDiskAlmostFull: "Enlarge the disk, or add a cell. Do not delete files in the data directory.",
   RoadsteadMemoryAlmostFull: "Add a cell, or move the heaviest clusters.",
@@ -53,6 +55,7 @@ export default function Health() {
           <Totals status={status} />
           <Summary status={status} />
           <QuarantinedClusters status={status} />
+          <FleetIncidents />
         </>
       )}
     </Polled>

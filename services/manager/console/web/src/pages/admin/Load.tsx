@@ -16,6 +16,7 @@ const MEASUREMENTS: readonly (readonly [string, (stats: CellStats) => string | n
   ["Leaders", (stats) => stats.leaders],
   ["Elected", (stats) => stats.leader_changes],
   ["Memory", ({ resources }) => usedPercent(resources.memory_free_bytes, resources.memory_total_bytes)],
+  ["CPU pressure", ({ resources: { cpu_pressure_percent: percent } }) => (percent == null ? "–" : `${percent} %`)],
   ["Backup lag", (stats) => `${stats.backup_lag_seconds} s`],
   ["Connections", (stats) => stats.connections],
   ["Requests/s", (stats) => stats.requests_per_second.toFixed(1)],
@@ -42,7 +43,9 @@ function Cells({ status }: { status: FleetStatus }) {
       <Table label="Cells" head={["Name", "Zone", "State", ...MEASUREMENTS.map(([title]) => title)]}>
         {status.cells.map(({ name, zone, reachable, stats }) => (
           <tr key={name}>
-            <th scope="row">{name}</th>
+            <th scope="row">
+              <CellLink name={name} />
+            </th>
             <td>{zone}</td>
             <td>
               <CellBadge status={status} name={name} reachable={reachable} />

@@ -108,7 +108,7 @@ function OpenCluster({ org, cluster }: { org: string; cluster: Cluster }) {
     () => new KubeCluster(calls.proxyUrl(org, cluster.id), revision || undefined),
     [org, cluster.id, revision],
   );
-  const isServing = isReady && !cluster.hibernation;
+  const isServing = isReady && !cluster.hibernation && !cluster.suspended;
   useEffect(() => {
     if (isServing) kube.resume();
     return () => kube.pause();
@@ -142,6 +142,8 @@ function OpenCluster({ org, cluster }: { org: string; cluster: Cluster }) {
         The page updates by itself.
       </Empty>
     );
+  } else if (usesKubernetes && cluster.suspended) {
+    instead = <Empty title="This page is not available while the organization is suspended" />;
   } else if (usesKubernetes && cluster.hibernation) {
     instead = <Empty title="This page needs the cluster to be awake" />;
   } else if (rules.isLoading) {

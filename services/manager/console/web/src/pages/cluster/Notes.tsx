@@ -14,6 +14,7 @@ import { operationTitle } from "../activity/operationTitle";
 import { ClusterSimulatedNote } from "../nodes/SimulatedNote";
 import { QuarantineNote } from "../Quarantine";
 import { useCluster } from "./context";
+import { healthOf, healthSentence } from "./HealthBadge";
 import { useLinks } from "./links";
 
 /** `mayListNodes` is false on the pages that must not wake the cluster. */
@@ -22,6 +23,7 @@ export function ClusterNotes({ mayListNodes }: { mayListNodes: boolean }) {
   const { can } = useRights();
   const links = useLinks();
   const live = useLive(org);
+  const health = healthOf(cluster);
   const [revision, setRevision] = useSearchParam("at");
   return (
     <>
@@ -32,7 +34,12 @@ export function ClusterNotes({ mayListNodes }: { mayListNodes: boolean }) {
           {can("update_cluster_settings") && <Link {...links.tab("danger")}>Change that</Link>}
         </Note>
       )}
-      {cluster.hibernation && <HibernatedNote />}
+      {health.reason === "HibernatedManually" && <HibernatedNote />}
+      {health.state === "unavailable" && (
+        <Note tone="bad">
+          This cluster is unavailable. {healthSentence(health)} <Link {...links.tab("health")}>See its incidents</Link>
+        </Note>
+      )}
       {mayListNodes && (
         <ClusterSimulatedNote readyMachines={poolsOf(live, cluster).reduce((sum, pool) => sum + pool.ready, 0)} />
       )}

@@ -1,4 +1,4 @@
-/** The conditions of a cluster's control plane, and its availability in this month. */
+/** The conditions of a cluster's control plane, its availability in this month, and its incidents. */
 
 import { useQuery } from "@tanstack/react-query";
 import type { ClusterAvailability } from "../../api/types";
@@ -7,6 +7,7 @@ import { Loaded, Stat } from "../../ui/layout";
 import type { Tone } from "../../ui/tone";
 import { capitalized, formatDuration } from "../../ui/units";
 import { statusQuery, useCluster } from "../cluster/context";
+import { ClusterIncidents } from "../Incidents";
 import { useResource } from "../Resource";
 import { Endpoint } from "./Endpoint";
 
@@ -17,6 +18,9 @@ const CONDITIONS: Record<string, readonly [string, Tone, Tone]> = {
   NodesReady: ["All nodes are ready", "good", "bad"],
   NodePoolsHealthy: ["All node pools are healthy", "good", "bad"],
   LoadBalancersHealthy: ["All load balancers are healthy", "good", "bad"],
+  WebhooksHealthy: ["All admission webhooks respond in time", "good", "bad"],
+  HostsResponsive: ["The control plane's hosts have CPU time to spare", "good", "bad"],
+  JoinsAccepted: ["No machine was refused in the last hour", "good", "bad"],
   ChangesConfirmed: ["All replicas have the latest access rules", "good", "busy"],
   Progressing: ["An operation is running", "busy", "idle"],
   Quarantined: ["The cluster is quarantined", "bad", "idle"],
@@ -75,6 +79,7 @@ export default function Health({ path }: { path: string }) {
           </>
         )}
       </Loaded>
+      <ClusterIncidents path={path} />
     </>
   );
 }

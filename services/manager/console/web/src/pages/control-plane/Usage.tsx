@@ -11,6 +11,7 @@ import { Heading, Meter, Stat } from "../../ui/layout";
 import { Chart } from "../../ui/lazy";
 import { capitalized, compact, formatDuration } from "../../ui/units";
 import { useCluster } from "../cluster/context";
+import { useIncidents } from "../Incidents";
 import { Polled, refreshFleet } from "../Polled";
 import { everyMinute, type Minute, percentile } from "./series";
 
@@ -55,19 +56,23 @@ function Totals({ usage: { storage, memory, cpu_seconds } }: { usage: ClusterUsa
       {stat("Objects", storage.used_keys, storage.quota_keys, count)}
       {stat("Storage", storage.used_bytes, storage.quota_bytes, bytes)}
       {stat("Memory", memory.used_bytes, memory.budget_bytes, bytes)}
-      <Stat label="CPU time" value={`${cpu_seconds.toFixed(1)} s`}>
-        Each cluster gets a fair share.
+      <Stat label="Busy time" value={`${cpu_seconds.toFixed(1)} s`}>
+        The time spent on its work, including waits for a CPU.
       </Stat>
     </div>
   );
 }
 
 function ApiCharts({ usage }: { usage: ClusterUsage }) {
-  const minutes = everyMinute(usage, Date.now());
+  const { org, cluster } = useCluster();
+  const incidents = useIncidents(`${calls.cluster(org, cluster.id)}/incidents`).data?.items ?? [];
+  // The replicas go on counting while only the managers are down.
+  const outages = incidents.filter(({ cause }) => cause !== "ManagersDown");
+  const minutes = everyMinute(usage, Date.now(), outages);
   const times = minutes.map(({ time }) => time);
   const perMinute = (label: string, value: (load: Minute) => number) => ({
     label,
-    values: minutes.map(({ load }) => (load ? value(load) : 0)),
+    values: minutes.map(({ load, isGap }) => (load ? value(load) : isGap ? null : 0)),
   });
   const slowest = (label: string, share: number) => ({
     label,

@@ -22,3 +22,15 @@ test("quiet minutes have no load, and keep the last known storage", () => {
   ]);
   expect(everyMinute(usage, 1e12)).toHaveLength(180);
 });
+
+test("an outage and the time before a restart are gaps, and a quiet minute is not", () => {
+  const at = (minute: number) => new Date(minute * 60_000).toISOString();
+  const usage = { storage: { used_bytes: 0, used_keys: 0 }, series: [{ time: at(92) }, { time: at(97) }] as Minute[] };
+  const draw = (outages: { started_at: string; ended_at?: string }[]) =>
+    everyMinute(usage, 100 * 60_000, outages)
+      .map(({ load, isGap }) => (load ? "x" : isGap ? " " : "0"))
+      .join("");
+  expect(draw([])).toBe("      x0000x000");
+  expect(draw([{ started_at: at(94.5), ended_at: at(97.5) }])).toBe("      x0   x000");
+  expect(draw([{ started_at: at(99) }])).toBe("      x0000x0  ");
+});

@@ -1,12 +1,13 @@
 /** Joins a machine that the user provides, and lists the join tokens, so that a leaked one can be revoked. */
 
+import { useQuery } from "@tanstack/react-query";
 import { useState } from "react";
 import * as calls from "../../api/calls";
 import type { JoinToken, JoinTokenInfo } from "../../api/types";
-import { Button, Card, CopyBlock, Form } from "../../ui/basics";
+import { Button, Card, CopyBlock, Form, Table } from "../../ui/basics";
 import { useSubmit } from "../../ui/submit";
 import { formatTime } from "../../ui/units";
-import { useCluster } from "../cluster/context";
+import { statusQuery, useCluster } from "../cluster/context";
 import { refreshResources, ResourceTable } from "../Resource";
 
 export default function Join({ path }: { path: string }) {
@@ -40,6 +41,7 @@ export default function Join({ path }: { path: string }) {
           )}
         </Form>
       </Card>
+      <RejectedJoins path={path} />
       <ResourceTable<JoinTokenInfo>
         title="Join tokens"
         noun="join token"
@@ -54,5 +56,29 @@ export default function Join({ path }: { path: string }) {
         deletion="Machines can no longer join with this token. Existing nodes are not affected."
       />
     </div>
+  );
+}
+
+function RejectedJoins({ path }: { path: string }) {
+  const joins = useQuery(statusQuery(path)).data?.rejected_joins ?? [];
+  if (joins.length === 0) return null;
+
+  return (
+    <Card
+      title="Refused machines"
+      description="In the last 24 hours, these machines tried to join with a token that is revoked, expired or mistyped. Run a new join command on them."
+    >
+      <Table label="Refused machines" head={["Address", "Token", "Last attempt"]}>
+        {joins.map(({ address, token_id, time }) => (
+          <tr key={`${address} ${token_id} ${time}`}>
+            <th scope="row">{address}</th>
+            <td>
+              <code>{token_id}</code>
+            </td>
+            <td>{formatTime(time)}</td>
+          </tr>
+        ))}
+      </Table>
+    </Card>
   );
 }

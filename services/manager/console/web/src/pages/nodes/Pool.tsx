@@ -105,9 +105,7 @@ function Machines({ pool, path }: { pool: NodePool; path: string }) {
   const links = useLinks();
   const [asked, setAsked] = useState<{ action: MachineAction; machine: string }>();
   const [bootLog, setBootLog] = useState<{ machine?: string }>();
-  const hasFailedToJoin =
-    can("get_boot_log") &&
-    pool.conditions?.some(({ reason, message }) => reason === "MachineFailed" && message.includes("boot-log"));
+  const hasFailedMachine = can("get_boot_log") && pool.conditions?.some(({ reason }) => reason === "MachineFailed");
   const hasActions = can("replace_machine") && pool.state !== "deleting";
   const menu = ({ id, name, state }: Machine) => {
     const actions: MachineAction[] =
@@ -131,7 +129,7 @@ function Machines({ pool, path }: { pool: NodePool; path: string }) {
     <Card
       title="Machines"
       description={readiness(pool)}
-      actions={hasFailedToJoin && <Button onClick={() => setBootLog({})}>Boot log of the failed machine</Button>}
+      actions={hasFailedMachine && <Button onClick={() => setBootLog({})}>Boot log of the failed machine</Button>}
     >
       {pool.machines.length > 0 && (
         <Table label="Machines" head={["Name", "State", "Type", "Zone", "Address", "Age", ...(hasActions ? [""] : [])]}>

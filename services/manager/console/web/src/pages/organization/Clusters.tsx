@@ -11,16 +11,14 @@ import { type Column, DataTable } from "../../ui/DataTable";
 import { Icon } from "../../ui/icons";
 import { Heading } from "../../ui/layout";
 import { useSearchParam } from "../../ui/search";
-import { toneOf } from "../../ui/tone";
-import { formatTime } from "../../ui/units";
+import { capitalized, formatTime } from "../../ui/units";
+import { HEALTH_STATES, HealthBadge, healthOf } from "../cluster/HealthBadge";
 import { machineCount } from "../nodes/poolSize";
 
 const labelText = (cluster: Cluster) =>
   Object.entries(cluster.labels ?? {})
     .map(([key, value]) => `${key}=${value}`)
     .join(", ");
-const activityOf = (cluster: Cluster) => (cluster.hibernation ? "hibernated" : (cluster.activity ?? "unknown"));
-const STATES = ["creating", "ready", "deleting", "active", "idle", "hibernated"];
 const choices = (values: readonly string[]) => [
   { value: "", text: "All" },
   ...values.map((value) => ({ value, text: value })),
@@ -30,13 +28,13 @@ export default function Clusters() {
   const { org, can } = useRights();
   const live = useLive(org);
   const clusters = byName(live.shown.clusters);
-  const [state, setState] = useSearchParam("state");
+  const [state, setState] = useSearchParam("health");
   const [version, setVersion] = useSearchParam("version");
   const versions = useMemo(() => [...new Set(clusters.map((one) => one.kubernetes_version))].sort(), [clusters]);
   const rows = useMemo(
     () =>
       clusters.filter(
-        (one) => ["", one.state, activityOf(one)].includes(state) && ["", one.kubernetes_version].includes(version),
+        (one) => ["", healthOf(one).state].includes(state) && ["", one.kubernetes_version].includes(version),
       ),
     [clusters, state, version],
   );
@@ -53,19 +51,17 @@ export default function Clusters() {
         ),
       },
       {
-        title: "State",
-        width: 13,
-        value: (one) => one.state,
+        title: "Health",
+        value: (one) => healthOf(one).state,
         cell: (one) => <ClusterState cluster={one} operation={operationsOf(live, one)[0]} />,
       },
-      { title: "Activity", width: 7, value: activityOf },
-      { title: "Version", width: 7, value: (one) => one.kubernetes_version },
-      { title: "Replicas", width: 6, value: (one) => one.replicas ?? 1 },
+      { title: "Reason", value: (one) => capitalized(healthOf(one).message ?? "") },
+      { title: "Version", value: (one) => one.kubernetes_version },
+      { title: "Replicas", value: (one) => one.replicas ?? 1 },
       { title: "Node pools", value: (one) => poolsOf(live, one).length, cell: (one) => pools(poolsOf(live, one)) },
-      { title: "Labels", width: 11, value: labelText },
+      { title: "Labels", value: labelText },
       {
         title: "Age",
-        width: 5,
         value: (one) => -Date.parse(one.created_at),
         cell: (one) => <Age of={one.created_at} />,
       },
@@ -97,11 +93,11 @@ export default function Clusters() {
           filterParam="q"
           toolbar={
             <>
-              <SelectField compact label="State" options={choices(STATES)} value={state} onChange={setState} />
+              <SelectField compact label="Health" options={choices(HEALTH_STATES)} value={state} onChange={setState} />
               <SelectField compact label="Version" options={choices(versions)} value={version} onChange={setVersion} />
             </>
           }
-          empty={<Empty title="No cluster has this state and version">Choose “All” to see every cluster.</Empty>}
+          empty={<Empty title="No cluster has this health and version">Choose “All” to see every cluster.</Empty>}
         />
       )}
     </>
@@ -110,12 +106,9 @@ export default function Clusters() {
 
 export function ClusterState({ cluster, operation }: { cluster: Cluster; operation: Operation | undefined }) {
   const running = operation?.state === "running" && operation.kind.startsWith("cluster.") ? operation : undefined;
-  const stopped = cluster.state === "ready" && cluster.hibernation;
   return (
     <>
-      <Badge tone={stopped ? "idle" : toneOf(cluster.state)} detail={running?.message}>
-        {stopped ? "hibernated" : cluster.state}
-      </Badge>
+      <HealthBadge health={cluster.health} />
       {cluster.expires_at && (
         <>
           {" "}

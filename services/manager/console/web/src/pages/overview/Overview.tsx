@@ -11,9 +11,10 @@ import { poolsOf, useLive } from "../../live";
 import { useRights } from "../../rights";
 import { Card, Note, ProblemNote } from "../../ui/basics";
 import { Heading, Loaded, Stat } from "../../ui/layout";
-import { counted } from "../../ui/units";
+import { capitalized } from "../../ui/units";
 import { Share } from "../access/Share";
 import { statusQuery, useCluster } from "../cluster/context";
+import { healthOf, healthSentence, healthTone } from "../cluster/HealthBadge";
 import { useLinks } from "../cluster/links";
 import { NamespaceSelect, useNamespace } from "../cluster/NamespaceSelect";
 import { HibernatedNote } from "../cluster/Notes";
@@ -44,10 +45,12 @@ export default function Overview() {
   const { org, cluster } = useCluster();
   const { can } = useRights();
   const { revision } = useKube();
+  const health = healthOf(cluster);
+  const isStopped = Boolean(cluster.hibernation) || health.state === "suspended" || health.state === "unavailable";
   const usage = useQuery({
-    queryKey: ["usage", cluster.id, Boolean(cluster.hibernation)],
+    queryKey: ["usage", cluster.id, isStopped],
     queryFn: ({ signal }) => calls.usage(org, cluster.id, signal),
-    enabled: !cluster.hibernation,
+    enabled: !isStopped,
     refetchInterval: REFRESH_MS,
     staleTime: 0,
     // An old result could show a cluster as awake, and the page would then wake it.
@@ -57,13 +60,14 @@ export default function Overview() {
   const withoutKubernetes = (
     <>
       <Heading title="Overview" actions={share} />
+      <ControlPlaneHealth />
       <div className="columns">
         <Capacity />
         <Cost />
       </div>
     </>
   );
-  if (cluster.hibernation || revision) return withoutKubernetes;
+  if (isStopped || revision) return withoutKubernetes;
 
   const content = (current: ClusterUsage) => {
     // Only an open cluster has a budget. Unlike `cluster.activity`, this comes straight from the cells.
@@ -103,6 +107,30 @@ export default function Overview() {
   );
 }
 
+function HealthStat() {
+  const health = healthOf(useCluster().cluster);
+  return (
+    <Stat label="Health" value={capitalized(health.state)} tone={healthTone(health)}>
+      {healthSentence(health)}
+    </Stat>
+  );
+}
+
+/** The part of the dashboard that needs no access to the cluster's objects. */
+function ControlPlaneHealth() {
+  const { org, cluster } = useCluster();
+  const status = useQuery(statusQuery(calls.cluster(org, cluster.id))).data;
+  const findings = conditionFindings(status?.conditions ?? []);
+  return (
+    <>
+      <div className="stats">
+        <HealthStat />
+      </div>
+      {findings.length > 0 && <NeedsAttention findings={findings} />}
+    </>
+  );
+}
+
 function Dashboard({ usage }: { usage: ClusterUsage }) {
   const { org, cluster, ownNamespaces } = useCluster();
   const { can } = useRights();
@@ -131,19 +159,13 @@ function Dashboard({ usage }: { usage: ClusterUsage }) {
     !isKnown ? "Unknown" : all === 0 ? "None yet" : `${good.toLocaleString()} of ${all.toLocaleString()}`;
   const unfinished = pods.filter((pod) => pod.status?.phase !== "Succeeded");
   const healthy = workloads.items.filter((row) => row.status?.tone === "good" || row.status?.tone === "idle");
-  const health =
-    findings.length > 0
-      ? ({ tone: "bad", value: counted(findings.length, "problem") } as const)
-      : isKnown && status
-        ? ({ tone: "good", value: "Healthy" } as const)
-        : { value: "Unknown" };
   return (
     <>
       {error && <ProblemNote error={error} />}
       <SimulatedNote nodes={nodes.items} />
       {isKnown && !namespace && can("create_node_pool") && <FirstRun nodes={nodes.items} pods={pods} />}
       <div className="stats">
-        <Stat label="Health" {...health} />
+        <HealthStat />
         <Stat
           label="Healthy workloads"
           value={<Link {...links.tab("workloads")}>{share(healthy.length, workloads.items.length)}</Link>}

@@ -22,11 +22,13 @@ function about(kind: string, resource: string, metadata: Metadata, ...reasons: (
   return { subject, reason: reasons.filter(Boolean).join(" "), target: { resource, metadata } };
 }
 
-/** Nodes and pools are reported one by one, and operations and quarantines have notes on every page. */
+/** Nodes and pools are reported one by one. Outages, operations and quarantines have notes on every page. */
 const CONDITIONS: Record<string, Omit<Finding, "reason">> = {
-  Available: { subject: "The API is unavailable", target: { page: "health" } },
-  ReplicasHealthy: { subject: "Control plane replicas", target: { page: "health" } },
+  WebhooksHealthy: { subject: "Admission webhooks", target: { page: "health" } },
   LoadBalancersHealthy: { subject: "Load balancers", target: { page: "resources/services" } },
+  ReplicasHealthy: { subject: "Control plane replicas", target: { page: "health" } },
+  HostsResponsive: { subject: "Control plane hosts", target: { page: "health" } },
+  JoinsAccepted: { subject: "Joining machines", target: { page: "health" } },
 };
 
 export function conditionFindings(conditions: readonly ClusterCondition[]): Finding[] {
