@@ -102,6 +102,48 @@ fn run_on_demo_with(script: &str, wants_node: bool, environment: &[(&str, &str)]
     })
 }
 
+/// The script ends by stopping the fleet, so the restart must then find an incident.
+#[test]
+#[ignore = "needs Chromium; run `cargo xtask test --system`"]
+fn all_clients_agree_on_a_bad_day() -> Result<()> {
+    /// The managers record a gap from this length on.
+    const MIN_DOWNTIME: std::time::Duration = std::time::Duration::from_secs(30);
+
+    let scripts = scripts()?;
+    let silent_server = std::net::TcpListener::bind("127.0.0.1:0")?;
+    let silent_address = silent_server.local_addr()?.to_string();
+    let extra_args = vec![format!("--egress-allow={silent_address}")];
+    let mut fleet = TestFleet::start(FleetOptions { extra_args, ..FleetOptions::default() })?;
+
+    // A cell can read only its own directory.
+    let pressure_file = fleet.data().join("cells/cell-1/cpu.pressure");
+    fleet.stop()?;
+    fleet.set_env(vec![("ROADSTEAD_CPU_PRESSURE_FILE", pressure_file.display().to_string())]);
+    fleet.restart()?;
+
+    let up = fleet.pid()?;
+    let cell = *fleet.children("cell")?.first().context("no cell")?;
+    run_script(&scripts, "bad-day.mjs", &fleet, |command| {
+        command
+            .env("CONSOLE_KUBECONFIG", fleet.demo_kubeconfig())
+            .env("CONSOLE_ROADSTEAD", fleet.binary())
+            .env("CONSOLE_DATA", fleet.data())
+            .env("CONSOLE_UP_PID", up.to_string())
+            .env("CONSOLE_CELL_PID", cell.to_string())
+            .env("CONSOLE_CPU_PRESSURE_FILE", &pressure_file)
+            .env("CONSOLE_SILENT_SERVER", &silent_address);
+    })?;
+
+    fleet.stop()?;
+    std::thread::sleep(MIN_DOWNTIME);
+    fleet.restart()?;
+    let wait = base_poll::Wait::up_to(2 * MIN_DOWNTIME);
+    let list = || fleet.cli("fleet incidents --org demo --cluster demo");
+    let has_both =
+        |incidents: &String| incidents.contains("FleetDown") && incidents.contains("CellUnreachable");
+    wait.blocking_until("both incidents to be listed", list, has_both).map(drop)
+}
+
 /// Tests the pages that need several cells or machines.
 #[test]
 #[ignore = "needs root and Chromium; run `cargo xtask test --system`"]
