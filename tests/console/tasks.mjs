@@ -130,11 +130,11 @@ await runArea((area) => {
         await field(page, "Person").fill("eve@example.com");
         await page.keyboard.press("Enter");
         await checkbox(page, "web").click();
-        await toggle(page, "Invite them to demo as a developer").click();
+        await toggle(page, "Invite them to demo as a guest").click();
         await button(page.locator(".dialog"), "Share").click();
         await consequences().getByText("eve@example.com is not a member").waitFor();
         await button(page, "Back").click();
-        await toggle(page, "Invite them to demo as a developer").click();
+        await toggle(page, "Invite them to demo as a guest").click();
         await button(page.locator(".dialog"), "Share").click();
         // This fleet sends no mail, and the dialog names the folder that has it.
         assert(mailedInvitation(await page.locator(".dialog code").textContent(), "eve@example.com"));

@@ -10,9 +10,10 @@ use utoipa::openapi::schema::{Array, ArrayBuilder, ObjectBuilder, SchemaType, Ty
 
 use crate::FieldProblem;
 
-/// The Kubernetes groups in the credentials that the manager issues. Each holder is in exactly one of these three.
+/// The Kubernetes groups in the credentials that the manager issues. Each holder is in exactly one of these four.
 pub const ADMINS_GROUP: &str = "roadstead:admins";
 pub const DEVELOPERS_GROUP: &str = "roadstead:developers";
+pub const GUESTS_GROUP: &str = "roadstead:guests";
 pub const VIEWERS_GROUP: &str = "roadstead:viewers";
 /// An additional group for API tokens that have the developer role and are limited to one cluster.
 pub const CLUSTER_TOKENS_GROUP: &str = "roadstead:cluster-tokens";

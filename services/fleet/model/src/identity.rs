@@ -199,8 +199,8 @@ pub struct AcceptInvitation {
 pub struct CreateMember {
     #[schema(value_type = String, max_length = 254, pattern = "^[A-Za-z0-9!#$%&'*+/=?^_`{|}~-]+(\\.[A-Za-z0-9!#$%&'*+/=?^_`{|}~-]+)*@[A-Za-z0-9]([A-Za-z0-9-]{0,61}[A-Za-z0-9])?(\\.[A-Za-z0-9]([A-Za-z0-9-]{0,61}[A-Za-z0-9])?)*$")]
     pub email: EmailAddress,
-    /// The member's role: `admin`, `developer`, `viewer` or `billing`.
-    #[schema(value_type = String, pattern = "^(admin|developer|viewer|billing)$")]
+    /// The member's role: `admin`, `developer`, `viewer`, `guest` or `billing`.
+    #[schema(value_type = String, pattern = "^(admin|developer|viewer|guest|billing)$")]
     pub role: Role,
 }
 
@@ -208,8 +208,8 @@ pub struct CreateMember {
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct UpdateMember {
-    /// The member's role: `admin`, `developer`, `viewer` or `billing`.
-    #[schema(value_type = String, pattern = "^(admin|developer|viewer|billing)$")]
+    /// The member's role: `admin`, `developer`, `viewer`, `guest` or `billing`.
+    #[schema(value_type = String, pattern = "^(admin|developer|viewer|guest|billing)$")]
     pub role: Role,
 }
 

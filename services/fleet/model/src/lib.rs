@@ -138,8 +138,9 @@ pub struct Organization {
 /// The permissions of a member or an API token.
 ///
 /// Each of `viewer`, `developer`, `admin` and `operator` includes the permissions of those before it. `admin` also
-/// includes `billing`, and only `operator` includes `metrics`.
-// `Metrics` and `Billing` sort below `Viewer`, so that a comparison never gives them access to a cluster. Use
+/// includes `billing`, and only `operator` includes `metrics`. `developer` includes `guest`, but `viewer` does not,
+/// because a guest may change what is shared with them.
+// `Metrics`, `Billing` and `Guest` sort below `Viewer`, so that a comparison never gives them access to a cluster. Use
 // `Role::includes` if the required role can be one of them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
@@ -148,6 +149,8 @@ pub enum Role {
     Metrics,
     /// Reads one organization's plan, usage and statements, but not its clusters.
     Billing,
+    /// Uses the clusters and namespaces whose access entries name them. Creates and manages no clusters.
+    Guest,
     /// Read-only access to one organization.
     Viewer,
     /// Manages the organization's clusters, node pools, kubeconfigs and join tokens, but not its members or
@@ -166,6 +169,7 @@ impl Role {
             Role::Admin => "admin",
             Role::Developer => "developer",
             Role::Viewer => "viewer",
+            Role::Guest => "guest",
             Role::Billing => "billing",
             Role::Metrics => "metrics",
         }
@@ -175,6 +179,7 @@ impl Role {
         match other {
             Role::Metrics => matches!(self, Role::Metrics | Role::Operator),
             Role::Billing => matches!(self, Role::Billing | Role::Admin | Role::Operator),
+            Role::Guest => self == Role::Guest || self >= Role::Developer,
             Role::Viewer | Role::Developer | Role::Admin | Role::Operator => self >= other,
         }
     }
@@ -183,9 +188,17 @@ impl Role {
         Some(self.min(other)).filter(|lower| self.max(other).includes(*lower))
     }
     pub fn parse(text: &str) -> Option<Role> {
-        [Role::Metrics, Role::Billing, Role::Viewer, Role::Developer, Role::Admin, Role::Operator]
-            .into_iter()
-            .find(|role| role.as_str() == text)
+        [
+            Role::Metrics,
+            Role::Billing,
+            Role::Guest,
+            Role::Viewer,
+            Role::Developer,
+            Role::Admin,
+            Role::Operator,
+        ]
+        .into_iter()
+        .find(|role| role.as_str() == text)
     }
 }
 

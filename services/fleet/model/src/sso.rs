@@ -63,7 +63,7 @@ pub struct IdentityProvider {
     #[schema(schema_with = group_roles_schema)]
     pub group_roles: BTreeMap<String, Role>,
     /// The role of people who are in none of the groups. By default, they cannot sign in.
-    #[schema(value_type = Option<String>, pattern = "^(admin|developer|viewer|billing)$")]
+    #[schema(value_type = Option<String>, pattern = "^(admin|developer|viewer|guest|billing)$")]
     pub default_role: Option<Role>,
 }
 
@@ -199,7 +199,7 @@ pub struct ServiceAccount {
     /// Clusters and audit logs know the account as `service-account:NAME`.
     #[schema(value_type = String, pattern = "^[a-z]([a-z0-9-]{0,38}[a-z0-9])?$")]
     pub name: Slug,
-    #[schema(value_type = String, pattern = "^(admin|developer|viewer|billing)$")]
+    #[schema(value_type = String, pattern = "^(admin|developer|viewer|guest|billing)$")]
     pub role: Role,
     /// An OpenID Connect token that matches one of these rules can be exchanged for a token of this account.
     #[serde(default, deserialize_with = "crate::objects")]
@@ -260,7 +260,7 @@ pub struct ServiceAccountTrustRule {
 #[serde(deny_unknown_fields)]
 pub struct UpdateServiceAccount {
     #[serde(default, deserialize_with = "given_role")]
-    #[schema(value_type = Option<String>, nullable = false, pattern = "^(admin|developer|viewer|billing)$")]
+    #[schema(value_type = Option<String>, nullable = false, pattern = "^(admin|developer|viewer|guest|billing)$")]
     pub role: Option<Role>,
     /// Replaces all rules.
     #[serde(default, deserialize_with = "given_rules")]
@@ -344,7 +344,7 @@ fn check_length(field: &str, text: Option<&str>, max_chars: usize) -> Option<Fie
 
 fn check_role(field: &str, role: Role) -> Option<FieldProblem> {
     (!ROLES.contains(&role.as_str()))
-        .then(|| FieldProblem::new(field, "must be admin, developer, viewer or billing"))
+        .then(|| FieldProblem::new(field, "must be admin, developer, viewer, guest or billing"))
 }
 
 fn group_roles_schema() -> Object {
@@ -352,7 +352,7 @@ fn group_roles_schema() -> Object {
     nullable(Type::Object)
         .description(Some("The role of each group. A person gets the highest role of their groups."))
         .additional_properties(Some(
-            nullable(Type::String).pattern(Some("^(admin|developer|viewer|billing)$")),
+            nullable(Type::String).pattern(Some("^(admin|developer|viewer|guest|billing)$")),
         ))
         .build()
 }

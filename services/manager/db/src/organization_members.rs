@@ -279,7 +279,7 @@ impl ManagerDb {
                     .bind(user),
             )
             .await?;
-        if before.is_some_and(|before| role < before.role) {
+        if before.is_some_and(|before| !role.includes(before.role)) {
             revoke_user(&mut tx, organization, user, now).await?;
             delete_sent_invitations(&mut tx, organization, user).await?;
         }

@@ -51,11 +51,24 @@ fn groups_of_role(caller: &Caller, role: Role) -> Vec<&'static str> {
 pub fn groups_of(role: Role, is_cluster_token: bool) -> Vec<&'static str> {
     match role {
         Role::Metrics | Role::Billing => Vec::new(),
+        Role::Guest => vec![fleet_model::access::GUESTS_GROUP],
         Role::Viewer => vec![VIEWERS_GROUP],
         Role::Developer if is_cluster_token => vec![DEVELOPERS_GROUP, CLUSTER_TOKENS_GROUP],
         Role::Developer => vec![DEVELOPERS_GROUP],
         Role::Admin | Role::Operator => vec![CLUSTER_ADMINS_GROUP, ADMINS_GROUP],
     }
+}
+
+/// Rejects the guest role while the fleet can still be rolled back to a version that cannot read it.
+///
+/// # Errors
+/// `Conflict`.
+pub fn check_role_is_storable(state: &CoreState, role: Role) -> Result<(), ApiError> {
+    if role == Role::Guest && state.settings().format < fleet_model::version::FORMAT_0_2 {
+        let reason = "the guest role is available once the operator has finalized the fleet's upgrade";
+        return Err(ApiError::Conflict(reason.to_owned()));
+    }
+    Ok(())
 }
 
 /// The access to a cluster that an action needs. An organization's admins need no entry.

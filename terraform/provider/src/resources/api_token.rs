@@ -29,7 +29,7 @@ impl Resource for ApiTokenResource {
                 Attribute::text("description", "Description of the token's purpose.")
                     .required()
                     .requires_replace(),
-                Attribute::text("role", "Role of the token: `admin`, `developer`, `viewer`, `billing` or `metrics`. Only an operator can create a `metrics` token, which has no organization.")
+                Attribute::text("role", "Role of the token: `admin`, `developer`, `viewer`, `guest`, `billing` or `metrics`. Only an operator can create a `metrics` token, which has no organization.")
                     .required()
                     .requires_replace()
                     .with_validator(check_role),
@@ -161,7 +161,9 @@ fn check_role(value: &TerraformValue) -> Result<(), String> {
     let TerraformValue::Text(text) = value else { return Ok(()) };
     match Role::parse(text) {
         Some(role) if role != Role::Operator => Ok(()),
-        _ => Err(format!("{text:?} is not a valid role. Use admin, developer, viewer, billing or metrics.")),
+        _ => Err(format!(
+            "{text:?} is not a valid role. Use admin, developer, viewer, guest, billing or metrics."
+        )),
     }
 }
 

@@ -33,7 +33,7 @@ impl Resource for MemberResource {
                     .required()
                     .requires_replace()
                     .with_validator(check_email),
-                Attribute::text("role", "`admin`, `developer`, `viewer` or `billing`.")
+                Attribute::text("role", "`admin`, `developer`, `viewer`, `guest` or `billing`.")
                     .required()
                     .with_validator(check_role),
                 Attribute::text("id", "ID of the user.").computed(),
@@ -115,7 +115,9 @@ async fn find(
 
 fn parse_role(text: &str) -> Result<Role, String> {
     let role = Role::parse(text).filter(|role| !matches!(role, Role::Operator | Role::Metrics));
-    role.ok_or_else(|| format!("{text:?} is not a valid role. Use admin, developer, viewer or billing."))
+    role.ok_or_else(|| {
+        format!("{text:?} is not a valid role. Use admin, developer, viewer, guest or billing.")
+    })
 }
 
 fn check_role(value: &TerraformValue) -> Result<(), String> {

@@ -10,7 +10,7 @@ use fleet_model::ClusterRef;
 use super::verbs::parse_duration;
 use super::{OrgArgs, OutputArgs, SettingsPatchArgs, examples};
 
-const ROLES: [&str; 4] = ["admin", "developer", "viewer", "billing"];
+const ROLES: [&str; 5] = ["admin", "developer", "viewer", "guest", "billing"];
 
 /// The options of `roadstead login` that need no password in the terminal.
 #[derive(Debug, Args)]

@@ -197,7 +197,7 @@ pub enum MemberCommand {
     Create {
         /// The user's email address
         email: EmailAddress,
-        /// Role: admin, developer, viewer or billing
+        /// Role: admin, developer, viewer, guest or billing
         #[arg(long, value_parser = parse_role)]
         role: Role,
         #[command(flatten)]
@@ -218,7 +218,7 @@ pub enum MemberCommand {
     Update {
         /// The user's email address
         email: EmailAddress,
-        /// New role: admin, developer, viewer or billing
+        /// New role: admin, developer, viewer, guest or billing
         #[arg(long, value_parser = parse_role)]
         role: Role,
         #[command(flatten)]
@@ -245,7 +245,7 @@ pub enum TokenCommand {
     Create {
         /// Purpose of the token
         description: String,
-        /// Role: operator, metrics, admin, developer, viewer or billing
+        /// Role: operator, metrics, admin, developer, viewer, guest or billing
         #[arg(long, value_parser = parse_role)]
         role: Role,
         /// Organization of the token. Omit it for the operator and metrics roles
@@ -287,8 +287,9 @@ pub enum TokenCommand {
 }
 
 fn parse_role(text: &str) -> Result<Role, String> {
-    Role::parse(text)
-        .ok_or_else(|| "must be one of operator, admin, developer, viewer, billing, metrics".to_owned())
+    Role::parse(text).ok_or_else(|| {
+        "must be one of operator, admin, developer, viewer, guest, billing, metrics".to_owned()
+    })
 }
 
 fn parse_state(text: &str) -> Result<OperationState, String> {

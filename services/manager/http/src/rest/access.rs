@@ -246,15 +246,18 @@ async fn check_caller(
         RequiredAccess::SignedIn => Ok(AccessGrant::Caller(Box::new(caller))),
         RequiredAccess::Operator if caller.is_operator() => Ok(AccessGrant::Caller(Box::new(caller))),
         RequiredAccess::Metrics if caller.may_read_metrics() => Ok(AccessGrant::Caller(Box::new(caller))),
-        RequiredAccess::Operator | RequiredAccess::Metrics => Err(ApiError::NotFound("path")),
+        RequiredAccess::Operator => {
+            Err(ApiError::Forbidden("this action requires the operator role; ask the operator of this fleet"))
+        }
+        RequiredAccess::Metrics => Err(ApiError::NotFound("path")),
         RequiredAccess::AnyAdmin if caller.is_admin_anywhere() => Ok(AccessGrant::Caller(Box::new(caller))),
         RequiredAccess::AnyAdmin => Err(ApiError::Forbidden("only organization admins can manage tokens")),
-        RequiredAccess::Member => {
+        RequiredAccess::Member | RequiredAccess::MemberOrGuest => {
             let (organization, role) = visible_organization(state, &caller, organization).await?;
             if caller.only_cluster.is_some() {
                 return Err(ApiError::Forbidden("this token is limited to one cluster"));
             }
-            if role != Role::Billing {
+            if role != Role::Billing && required == RequiredAccess::Member {
                 require_role(role, Role::Viewer)?;
             }
             Ok(AccessGrant::Organization(Box::new(OrganizationContext { caller, organization, role })))
@@ -265,7 +268,10 @@ async fn check_caller(
                 return Err(ApiError::Forbidden("this token is limited to one cluster"));
             }
             // The billing role may read the organization itself, but nothing in it that a viewer may.
-            if !(role == Role::Billing && min_role == Role::Viewer && is_organization_itself(route)) {
+            let is_billing = role == Role::Billing && is_organization_itself(route);
+            // A filtered response has only the clusters that are shared with a guest.
+            let is_guest = role == Role::Guest && matches!(required, RequiredAccess::Filtered(_));
+            if !(min_role == Role::Viewer && (is_billing || is_guest)) {
                 require_role(role, min_role)?;
             }
             Ok(AccessGrant::Organization(Box::new(OrganizationContext { caller, organization, role })))
@@ -309,7 +315,9 @@ async fn check_cluster(
         RequiredAccess::ClusterAdmin => (Role::Developer, ClusterNeed::Admin),
         _ => (Role::Developer, ClusterNeed::Data),
     };
-    require_role(context.role, min_role)?;
+    if !(context.role == Role::Guest && min_role == Role::Viewer) {
+        require_role(context.role, min_role)?;
+    }
     context.into_cluster(state, cluster, need).await
 }
 
@@ -404,7 +412,10 @@ fn require_role(role: Role, min_role: Role) -> ApiResult<()> {
         Role::Admin => "this action requires the admin role in the organization",
         Role::Billing => "this action requires the billing or admin role in the organization",
         _ if role == Role::Billing => "the billing role has no access to clusters",
-        Role::Developer | Role::Viewer => "this role has read-only access",
+        _ if role == Role::Guest => {
+            "a guest can use only the clusters and namespaces that are shared with them"
+        }
+        Role::Developer | Role::Viewer | Role::Guest => "this role has read-only access",
     }))
 }
 

@@ -198,7 +198,7 @@ pub(super) async fn record_credential(
     // Check the role again. A caller removed or demoted between authorization and that record would not be covered
     // by any revocation.
     match auth::current_role(state, &ctx.caller, &ctx.organization.name).await? {
-        Some(role) if role >= ctx.role => Ok(issued_at),
+        Some(role) if role.includes(ctx.role) => Ok(issued_at),
         Some(_) => Err(concurrent_modification()),
         None => Err(ApiError::NotFound("organization")),
     }

@@ -65,6 +65,7 @@ pub(super) async fn create(
         errors.check::<(), _>("/expires_in_seconds", Err("must be at least 1"));
     }
     errors.into_result()?;
+    manager_identity::cluster_access::check_role_is_storable(&state, request.role)?;
 
     let owner = match (&request.role, &request.organization) {
         (Role::Operator | Role::Metrics, None) => {
@@ -99,7 +100,7 @@ pub(super) async fn create(
             return Err(ApiError::Contradiction { field: "/cluster", reason });
         }
         (Some(_), Some(_)) if matches!(request.role, Role::Admin | Role::Billing) => {
-            let reason = "a token limited to a cluster must have the developer or viewer role, because the other roles \
+            let reason = "a token limited to a cluster must have the developer, viewer or guest role, because the other roles \
              apply to the whole organization";
             return Err(ApiError::Contradiction { field: "/role", reason });
         }

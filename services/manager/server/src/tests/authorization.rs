@@ -28,6 +28,8 @@ const LEGEND: &str = "\
 # viewer     of red                               scoped     red's developer token for the cluster in the path
 # elsewhere  red's developer token for another cluster
 # billing    of red                               metrics    a token with the metrics role
+# guest      of red, with an access entry for one namespace of the cluster in the path
+# support    a person with the support role; neither they nor the operator have a grant
 #
 ";
 
@@ -156,6 +158,7 @@ async fn callers(harness: &Harness) -> Vec<TestCaller> {
         ("stranger", harness.member("blue", "admin@blue.example", "admin").await),
         ("viewer", harness.member("red", "viewer@red.example", "viewer").await),
         ("developer", harness.member("red", "developer@red.example", "developer").await),
+        ("guest", harness.member("red", "guest@red.example", "guest").await),
         ("admin", admin),
         ("forged", forged),
         ("operator", harness.operator_token().await),
@@ -164,6 +167,18 @@ async fn callers(harness: &Harness) -> Vec<TestCaller> {
         ("elsewhere", scoped.clone()),
     ] {
         let cluster = harness.cluster(red.id, name).await;
+        if name == "guest" {
+            let entry = serde_json::json!({"name": "guest", "principal": "guest@red.example", "policy": "admin", "namespaces": ["web"]});
+            let shared = manager_lifecycle::settings::update_directives(
+                &harness.manager.state,
+                cluster,
+                |directives| {
+                    directives.access_entries.0.push(serde_json::from_value(entry.clone()).unwrap());
+                    Ok(())
+                },
+            );
+            shared.await.unwrap();
+        }
         callers.push(TestCaller { name, credentials, cluster });
     }
 

@@ -137,13 +137,14 @@ async fn no_route_reaches_a_cluster_without_an_entry(harness: &Harness) {
     let admin = harness.member("red", "ann@red.example", "admin").await;
     let developer = harness.token(Some(red.id), Role::Developer, None, None).await;
     let viewer = harness.token(Some(red.id), Role::Viewer, None, None).await;
+    let guest = harness.token(Some(red.id), Role::Guest, None, None).await;
     let shop = harness.cluster(red.id, "shop").await;
     let hidden = HiddenClusters::create(harness, red.id, &admin).await;
 
     let mut shown_to_admin = BTreeSet::new();
     for (method, route) in documented_routes() {
         let path = hidden.fill(&route);
-        for caller in [&developer, &viewer] {
+        for caller in [&developer, &viewer, &guest] {
             let (status, body) = call(harness, caller, &method, &path).await;
             assert!(!hidden.appear_in(&body), "{method} {route}: {body}");
             if route.contains("{cluster}") {

@@ -30,7 +30,8 @@ const MASTERS: &str = "system:masters";
 
 /// Groups of users' kubeconfigs. Only the API server knows whether one was revoked, so these users must
 /// connect through it.
-const REVOCABLE_GROUPS: [&str; 3] = ["kubeadm:cluster-admins", "roadstead:developers", "roadstead:viewers"];
+const REVOCABLE_GROUPS: [&str; 4] =
+    ["kubeadm:cluster-admins", "roadstead:developers", "roadstead:guests", "roadstead:viewers"];
 /// Marks a certificate that is revoked together with a kubeconfig (`tenant_auth::ORIGIN_GROUP_PREFIX`).
 const ORIGIN_GROUP_PREFIX: &str = "roadstead:origin:";
 

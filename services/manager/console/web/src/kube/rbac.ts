@@ -36,6 +36,7 @@ const knownGroups = new Map([
   ["kubeadm:cluster-admins", "Admins, and developers whose access entry is admin on the whole cluster"],
   ["roadstead:admins", "All admins"],
   ["roadstead:developers", "All developers"],
+  ["roadstead:guests", "All guests"],
   ["roadstead:viewers", "Viewers whose access entry covers the whole cluster"],
   ["roadstead:cluster-tokens", "Developer tokens that are limited to this cluster"],
   ["system:authenticated", "Everybody with valid credentials"],

@@ -127,10 +127,13 @@ fn role_conflict(entry: &AccessEntry, role: Role) -> Option<String> {
         Role::Viewer if entry.policy != AccessPolicy::View => {
             Some(format!("{principal} has the viewer role, so this gives only view access."))
         }
+        Role::Guest if !is_limited => Some(format!(
+            "{principal} has the guest role, so this gives all rights in the cluster, but none to manage it."
+        )),
         Role::Billing | Role::Metrics => {
             Some(format!("{principal} has the {} role, so this gives no access.", role.as_str()))
         }
-        Role::Admin | Role::Operator | Role::Developer | Role::Viewer => None,
+        Role::Admin | Role::Operator | Role::Developer | Role::Viewer | Role::Guest => None,
     }
 }
 

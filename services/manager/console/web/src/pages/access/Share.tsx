@@ -59,7 +59,7 @@ function usePrincipals(): { options: Option[]; members: Member[] | undefined; ha
   const accounts = useResources<ServiceAccount>(`${calls.org(org)}/service-accounts`).data ?? [];
   const tokens = useResources<ApiToken>("/tokens").data ?? [];
   const provider = useResource<IdentityProvider>(`${calls.org(org)}/identity-provider`).data;
-  const needsEntry = ({ role }: { role: string }) => role === "developer" || role === "viewer";
+  const needsEntry = ({ role }: { role: string }) => ["developer", "viewer", "guest"].includes(role);
   const named = (value: string): Option => ({ value, text: principalName(value, tokens) });
   const options = [
     ...(members ?? []).filter(needsEntry).map(({ user, role }) => ({
@@ -96,7 +96,7 @@ function ShareDialog({ entry, namespace, onInvited, onClose }: DialogProps) {
   const invites = (draft: Draft) => isNewcomer(draft) && (draft.invite ?? !hasSingleSignOn);
   const promotes = (draft: Draft) => isCapped(draft) && draft.promote !== false;
 
-  // A viewer would also see every other cluster that is open to viewers, so a newcomer becomes a developer.
+  const guest = "A guest sees only what is shared with them, and cannot create clusters.";
   const developer = "A developer sees only the clusters that are shared with them, and can create their own.";
   const fields: FieldSpec[] = [
     {
@@ -111,11 +111,11 @@ function ShareDialog({ entry, namespace, onInvited, onClose }: DialogProps) {
     },
     {
       name: "invite",
-      label: `Invite them to ${org} as a developer`,
+      label: `Invite them to ${org} as a guest`,
       type: "switch",
       default: !hasSingleSignOn,
       when: isNewcomer,
-      hint: hasSingleSignOn ? "Leave this off if they use single sign-on." : `They are not a member yet. ${developer}`,
+      hint: hasSingleSignOn ? "Leave this off if they use single sign-on." : `They are not a member yet. ${guest}`,
     },
     { name: "policy", label: "Level", type: "choice", cards: true, options: LEVELS, required: true },
     {
@@ -155,7 +155,7 @@ function ShareDialog({ entry, namespace, onInvited, onClose }: DialogProps) {
   };
   const review = async (_: object, draft: Draft) => {
     const desired = await entryOf(draft);
-    // Someone who is about to become a developer is examined as one.
+    // Someone who is about to become a guest or a developer is examined as a developer, whom no role limits.
     const examined = { ...desired, ...((invites(draft) || promotes(draft)) && { principal: "role:developer" }) };
     const impact = await calls.dryRun(org, cluster.id, "set_access_entry", { entry: examined });
     const kept = higherAccess(desired, await calls.all<AccessEntry>(path));
@@ -168,7 +168,7 @@ function ShareDialog({ entry, namespace, onInvited, onClose }: DialogProps) {
     const { name, ...rest } = await entryOf(draft);
     const member = memberOf(draft);
     if (member && promotes(draft)) await calls.changeMember(org, member.user.id, "developer");
-    if (invites(draft)) onInvited(await calls.addMember(org, rest.principal, "developer"));
+    if (invites(draft)) onInvited(await calls.addMember(org, rest.principal, "guest"));
     // If the entry fails, the next attempt must know of the new member.
     await request(entry ? `${path}/${name}` : path, {
       method: entry ? "PATCH" : "POST",
