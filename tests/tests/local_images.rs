@@ -126,7 +126,7 @@ fn follow_tutorial(fleet: &TestFleet) -> Result<()> {
     // A reader takes a moment between commands, and reads the revision from the history.
     let functions = "curl() { command curl --silent --retry 20 --retry-delay 1 --retry-all-errors \"$@\"; }
         revision() { roadstead history list service/web -n default | awk 'NR == 2 { print $2 }'; }\n";
-    let script = blocks.concat().replace("358", "$(revision)").replace("357", "$(($(revision) - 1))");
+    let script = blocks.concat().replace("358", "$(revision)");
     let output = shell.run(&format!("{functions}{script}echo \"restored: $(curl http://$address)\""))?;
     for expected in ["hello:1 on 2 machines of cluster blog", "+    targetPort: 9090", "restored: Hello"] {
         ensure!(output.contains(expected), "{expected:?} is not in {output}");

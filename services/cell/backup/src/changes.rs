@@ -16,7 +16,9 @@ use serde::Deserialize;
 use serde_json::value::RawValue;
 use store_backup::{BackupError, BackupLog, BackupStore, TimedRevision};
 use store_mvcc::{StoreKey, StoredEntry};
-use tenant_apiserver::ChangesRequest;
+use tenant_apiserver::{ChangesRequest, HistoryLimit};
+use tenant_restore::ROLLOUT_ANNOTATION;
+use uuid::Uuid;
 
 use crate::audit::attribution::AuditedWrite;
 use crate::cluster::OpenCluster;
@@ -36,8 +38,6 @@ const MAX_AUTHORIZATION_TIME: Duration = Duration::from_secs(2);
 const MAX_MANAGER_AGE_MS: u64 = 3000;
 /// Controllers derive these from Services, but give them no owner.
 const DERIVED_COLLECTIONS: [&str; 2] = ["endpoints", "ipaddresses"];
-/// The Deployment controller writes this after each rollout.
-const ROLLOUT_ANNOTATION: &str = "deployment.kubernetes.io/revision";
 
 /// Returns the page of changes that `request` selects, with their users.
 ///
@@ -49,7 +49,9 @@ pub(crate) async fn list(
     hosted: &dyn OpenCluster,
     request: ChangesRequest,
 ) -> Result<ChangePage, Status> {
-    let query = ChangeQuery::parse(|name| request.parameter(name))?;
+    let mut query = ChangeQuery::parse(|name| request.parameter(name))?;
+    let earliest_ms = request.earliest_ms();
+    query.since_ms = query.since_ms.max(earliest_ms.unwrap_or(i64::MIN));
     let id = hosted.id();
     if !backups.is_enabled() {
         return Ok(ChangePage::default());
@@ -62,7 +64,7 @@ pub(crate) async fn list(
         let Some(log) = store.log(id)? else { return Ok(Some(Default::default())) };
         let permissions = RefCell::new(ListPermissions::new(MAX_AUTHORIZATION_TIME));
         let may_list = |group: &str, resource: &str, namespace: &str| {
-            let authorize = || request.may_list(group, resource, namespace);
+            let authorize = || request.limit(group, resource, namespace);
             permissions.borrow_mut().check([group, resource, namespace], authorize)
         };
         let found = search(&log, &query, &may_list)?;
@@ -78,6 +80,8 @@ pub(crate) async fn list(
         ));
     };
 
+    page.oldest =
+        page.oldest.map(|oldest| earliest_ms.map_or(oldest, |at_ms| oldest.max(to_timestamp(at_ms))));
     for (change, user) in page.items.iter_mut().zip(backups.find_users(hosted, writes).await) {
         change.user = user;
     }
@@ -87,7 +91,7 @@ pub(crate) async fn list(
 /// The authorizer's decisions for one request.
 struct ListPermissions {
     /// By group, resource and namespace.
-    decisions: HashMap<[String; 3], bool>,
+    decisions: HashMap<[String; 3], Option<HistoryLimit>>,
     remaining_time: Duration,
     /// False once a check was refused for lack of time.
     is_complete: bool,
@@ -99,20 +103,24 @@ impl ListPermissions {
     }
 
     /// Returns the decision for `target`, and calls `authorize` only if there is none yet and time remains.
-    fn check(&mut self, target: [&str; 3], authorize: impl FnOnce() -> bool) -> bool {
+    fn check(
+        &mut self,
+        target: [&str; 3],
+        authorize: impl FnOnce() -> Option<HistoryLimit>,
+    ) -> Option<HistoryLimit> {
         let target = target.map(str::to_owned);
-        if let Some(is_allowed) = self.decisions.get(&target) {
-            return *is_allowed;
+        if let Some(limit) = self.decisions.get(&target) {
+            return *limit;
         }
         if self.remaining_time.is_zero() {
             self.is_complete = false;
-            return false;
+            return None;
         }
         let started = Instant::now();
-        let is_allowed = authorize();
+        let limit = authorize();
         self.remaining_time = self.remaining_time.saturating_sub(started.elapsed());
-        self.decisions.insert(target, is_allowed);
-        is_allowed
+        self.decisions.insert(target, limit);
+        limit
     }
 }
 
@@ -123,6 +131,7 @@ struct ChangeQuery {
     namespace: Option<String>,
     name: Option<String>,
     change_type: Option<ChangeType>,
+    revision: Option<u64>,
     since_ms: i64,
     until_ms: i64,
     /// Includes the routine writes of the control plane and of controllers.
@@ -164,6 +173,7 @@ impl ChangeQuery {
             let (generation, revision) = text.split_once('-')?;
             Some((u64::from_str(generation).ok()?, u64::from_str(revision).ok()?))
         })?;
+        let revision = read("revision", parameter("revision"), "a number", |text| u64::from_str(text).ok())?;
         let system = read("system", parameter("system"), "true or false", |text| bool::from_str(text).ok())?;
 
         Ok(ChangeQuery {
@@ -171,6 +181,7 @@ impl ChangeQuery {
             namespace: parameter("namespace").map(str::to_owned),
             name: parameter("name").map(str::to_owned),
             change_type,
+            revision,
             since_ms: time_ms("since")?.unwrap_or(i64::MIN),
             until_ms: time_ms("until")?.unwrap_or(i64::MAX),
             system: system.unwrap_or(false),
@@ -197,8 +208,8 @@ impl ChangeQuery {
     }
 }
 
-/// Tells whether the caller may list a group's resource in a namespace, which is empty for cluster scope.
-type MayList<'a> = &'a dyn Fn(&str, &str, &str) -> bool;
+/// Returns the changes that the caller may see of a group's resource in a namespace, which is empty for cluster scope.
+type MayList<'a> = &'a dyn Fn(&str, &str, &str) -> Option<HistoryLimit>;
 
 /// Returns a page without users, and for each of its items the write to look up in the audit log.
 fn search(
@@ -217,6 +228,11 @@ fn search(
         .into_iter()
         .rev()
         .skip_while(|(id, _)| query.position.is_some_and(|(generation, _)| generation != *id))
+        .filter(|(_, window)| {
+            query
+                .revision
+                .is_none_or(|revision| (window.first.revision.0..=window.last.revision.0).contains(&revision))
+        })
         .filter(|(_, window)| window.first.at_ms <= query.until_ms && window.last.at_ms >= query.since_ms);
     for (index, (id, window)) in remaining.enumerate() {
         let is_full = found.len() == query.limit || name_bytes > MAX_PAGE_NAME_BYTES;
@@ -272,6 +288,7 @@ struct GenerationReplay<'a> {
 struct ObjectState {
     /// A hash of the object without its status and without the metadata that the control plane maintains.
     digest: u64,
+    uid: Option<Uuid>,
     has_controller: bool,
     is_deleting: bool,
     /// The write that began the deletion, if it is in this generation.
@@ -299,6 +316,7 @@ impl GenerationReplay<'_> {
             None => (ChangeType::Deleted, previous?, None),
             Some(entry) => {
                 let (mut state, manager) = summarize(&entry.value.body, at.at_ms)?;
+                state.uid = crate::revert::uid_of(&entry.value);
                 state.deletion_began = match previous {
                     Some(previous) if previous.is_deleting => previous.deletion_began,
                     _ => is_change.then_some(at),
@@ -313,12 +331,15 @@ impl GenerationReplay<'_> {
             && (state.is_deleting || previous.is_some_and(|previous| previous.digest == state.digest));
         let is_routine = is_routine_update || (state.has_controller && query.name.is_none());
         let (namespace, name) = split_name(key);
+        let namespace_uid = || self.objects.get(&StoreKey::new("namespaces", namespace?))?.uid;
         let is_listed = is_change
             && is_selected
             && (query.system || !is_routine)
             && (query.since_ms..=query.until_ms).contains(&at.at_ms)
+            && query.revision.is_none_or(|selected| selected == at.revision.0)
             && query.change_type.is_none_or(|selected| selected == change_type)
-            && (self.may_list)(group, plural, namespace.unwrap_or_default());
+            && (self.may_list)(group, plural, namespace.unwrap_or_default())
+                .is_some_and(|limit| limit.admits(at.at_ms, namespace_uid()));
         if !is_listed {
             return None;
         }
@@ -392,6 +413,7 @@ fn summarize(body: &[u8], at_ms: i64) -> Option<(ObjectState, Option<String>)> {
 
     let state = ObjectState {
         digest: hasher.finish(),
+        uid: None,
         has_controller: metadata
             .owner_references
             .iter()
@@ -411,7 +433,7 @@ fn summarize(body: &[u8], at_ms: i64) -> Option<(ObjectState, Option<String>)> {
 }
 
 /// Returns the namespace and the name of an object.
-fn split_name(key: &StoreKey) -> (Option<&str>, &str) {
+pub(crate) fn split_name(key: &StoreKey) -> (Option<&str>, &str) {
     match key.name.split_once('/') {
         Some((namespace, name)) => (Some(namespace), name),
         None => (None, &*key.name),
@@ -432,17 +454,19 @@ mod tests {
 
     use super::*;
 
+    const ALL: Option<HistoryLimit> = Some(HistoryLimit::NONE);
+
     #[test]
     fn permissions_are_checked_once_and_within_a_time_limit() {
         let mut permissions = ListPermissions::new(Duration::from_millis(1));
         let slow_authorizer = || {
             std::thread::sleep(Duration::from_millis(2));
-            true
+            ALL
         };
-        assert!(permissions.check(["", "pods", "shop"], slow_authorizer));
-        assert!(permissions.check(["", "pods", "shop"], || false), "the decision is remembered");
+        assert_eq!(permissions.check(["", "pods", "shop"], slow_authorizer), ALL);
+        assert_eq!(permissions.check(["", "pods", "shop"], || None), ALL, "the decision is remembered");
         assert!(permissions.is_complete);
-        assert!(!permissions.check(["", "pods", "bank"], || true));
+        assert_eq!(permissions.check(["", "pods", "bank"], || ALL), None);
         assert!(!permissions.is_complete);
     }
 
@@ -505,7 +529,7 @@ mod tests {
         let log = store.log(id).unwrap().unwrap();
         assert_eq!(log.generations().len(), 3);
         let seconds = |text: &str, forbidden: &str| {
-            let may_list = |_: &str, resource: &str, _: &str| resource != forbidden;
+            let may_list = |_: &str, resource: &str, _: &str| ALL.filter(|_| resource != forbidden);
             let mut seconds = Vec::new();
             let mut next = Some(String::new());
             while let Some(position) = next {
@@ -526,6 +550,7 @@ mod tests {
             ("resource=things.example.com&namespace=shop", vec![9]),
             ("namespace=shop", vec![12, 11, 3, 2]),
             ("name=web-1", vec![5]),
+            ("revision=4", vec![4]),
             ("since=1970-01-01T00:00:03Z&until=1970-01-01T00:00:09Z", vec![9, 4, 3]),
             ("continue=1-1", vec![]),
         ] {
@@ -534,7 +559,7 @@ mod tests {
         assert_eq!(seconds("", "secrets"), [12, 11, 9, 3, 2]);
 
         let query = parse("name=web&system=true").unwrap();
-        let (page, writes) = search(&log, &query, &|_: &str, _: &str, _: &str| true).unwrap();
+        let (page, writes) = search(&log, &query, &|_: &str, _: &str, _: &str| ALL).unwrap();
         let managers: Vec<_> = page.items.iter().map(|change| change.manager.as_deref()).collect();
         assert_eq!(managers, [None, None, Some("editor"), None]);
         assert_eq!(page.items[0].resource, "deployments.apps");
@@ -563,7 +588,7 @@ mod tests {
 
         let log = store.log(id).unwrap().unwrap();
         let page =
-            |text: &str| search(&log, &parse(text).unwrap(), &|_: &str, _: &str, _: &str| true).unwrap().0;
+            |text: &str| search(&log, &parse(text).unwrap(), &|_: &str, _: &str, _: &str| ALL).unwrap().0;
         let first = page("");
         let second = page(&format!("continue={}", first.next.unwrap()));
         assert_eq!((first.items.len(), second.items.len(), second.next), (2, 1, None));

@@ -7,7 +7,7 @@ use base_ids::ClusterId;
 use futures::future::BoxFuture;
 use store_mvcc::Revision;
 use store_raft::RaftGroup;
-use tenant_apiserver::ControlPlane;
+use tenant_apiserver::{ControlPlane, SharedAccess};
 
 use crate::{ClusterBackupState, DestinationId};
 
@@ -27,6 +27,8 @@ pub trait OpenCluster: Send + Sync {
     /// Returns true if the cluster is quarantined, so that its objects must not be interpreted.
     fn is_store_only(&self) -> bool;
     fn is_manually_hibernated(&self) -> bool;
+    /// Returns the access that the cluster's access entries give `user`, with the times at which it began.
+    fn shared_access(&self, user: &str) -> Vec<SharedAccess>;
     /// Prevents automatic hibernation.
     fn keep_awake(&self) -> ClusterGuard<'static>;
     /// Excuses the memory use of a restore, which holds a past state beside the current one.

@@ -15,7 +15,7 @@ use fleet_rpc::{
 };
 use futures::future::{BoxFuture, FutureExt, Shared};
 use parking_lot::Mutex;
-use store_backup::{BackupError, RestorePoint, RestoreWindow, TimedRevision};
+use store_backup::{BackupError, BackupStore, RestorePoint, RestoreWindow, TimedRevision};
 use store_mvcc::{KeySpaceLimits, Revision, StoreKey};
 use tonic::{Code, Status};
 
@@ -101,6 +101,29 @@ pub fn preview(
         let _reading = hosted.as_ref().map(|hosted| hosted.begin_backup_read());
         let preview = crate::preview::preview(backups, id, hosted.as_deref(), query);
         Ok(unless_store_is_down(preview, read_windows(backups, id)).await?)
+    })
+}
+
+/// Returns the last revision before the change at `revision` began.
+pub fn revision_before(
+    backups: &BackupService,
+    id: ClusterId,
+    hosted: Option<Arc<dyn OpenCluster>>,
+    revision: u64,
+) -> BoxFuture<'_, Result<u64, Status>> {
+    Box::pin(async move {
+        let _awake = hosted.as_ref().map(|hosted| hosted.keep_awake());
+        let job = Job { cluster: id, kind: JobKind::for_point_check(hosted.as_deref()) };
+        let search = async {
+            if let Some(hosted) = hosted.as_deref() {
+                // A full backup store is still readable, and the regular flush logs the failure.
+                let _ = backups.catch_up(hosted).await;
+            }
+            let find =
+                move |store: &BackupStore| crate::revert::revision_before(store, id, Revision(revision));
+            backups.run_job(&job, find).await
+        };
+        Ok(unless_store_is_down(search, read_windows(backups, id)).await?.0)
     })
 }
 

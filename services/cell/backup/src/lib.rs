@@ -25,6 +25,7 @@ mod recover;
 mod rehearsal;
 mod relay;
 mod restore;
+mod revert;
 mod secrets;
 #[cfg(test)]
 mod tests;

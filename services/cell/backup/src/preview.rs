@@ -56,8 +56,10 @@ pub(crate) async fn preview(
 
     let now = backups.clock.now();
     let replace_lost_volumes = query.replace_lost_volumes;
+    let admission = hosted.and_then(|hosted| hosted.plane().registry().applied_admission_settings());
     let plan = move || {
-        let plan = restore::plan(&kind, replace_lost_volumes, &space, &past_state, now)?;
+        let mut plan = restore::plan(&kind, replace_lost_volumes, &space, &past_state, now)?;
+        plan.check_pod_security(&base_fair_cpu::without_permit(|| space.entries()), admission.as_deref());
         let preview = check_quota(&kind, &space, &plan).map(|()| describe(plan, &past_state));
         base_fair_cpu::without_permit(|| drop(past_state));
         preview

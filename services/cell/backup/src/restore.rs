@@ -31,11 +31,13 @@ use crate::cluster::OpenCluster;
 use crate::jobs::{Job, JobKind};
 use crate::{BackupService, RestoreError, is_leader};
 
+/// The collection in which each command of a job records its progress.
+pub(crate) const JOB_COLLECTION: &str = "_restore";
 /// Keys of the unfinished job and of the last finished job. The API does not expose this collection.
-static PENDING: LazyLock<StoreKey> = LazyLock::new(|| StoreKey::new("_restore", "pending"));
-static FINISHED: LazyLock<StoreKey> = LazyLock::new(|| StoreKey::new("_restore", "finished"));
+static PENDING: LazyLock<StoreKey> = LazyLock::new(|| StoreKey::new(JOB_COLLECTION, "pending"));
+static FINISHED: LazyLock<StoreKey> = LazyLock::new(|| StoreKey::new(JOB_COLLECTION, "finished"));
 /// This key exists from the time a job is abandoned until the next in-place restore.
-static INCOMPLETE: LazyLock<StoreKey> = LazyLock::new(|| StoreKey::new("_restore", "incomplete"));
+static INCOMPLETE: LazyLock<StoreKey> = LazyLock::new(|| StoreKey::new(JOB_COLLECTION, "incomplete"));
 
 /// Approximate limit on the bytes that one command writes and replaces. Its events must fit into a
 /// collection's ring buffer; otherwise the backup would have a gap at a point that users may want to restore.
@@ -700,8 +702,12 @@ mod tests {
             create(&source, number).await;
         }
         let timed_revision = TimedRevision { revision: source.space().revision(), at_ms: 0 };
-        let past_state =
-            RestoredState { generation: 0, at: timed_revision, entries: source.space().entries() };
+        let past_state = RestoredState {
+            generation: 0,
+            at: timed_revision,
+            replaced_at_ms: None,
+            entries: source.space().entries(),
+        };
         for (limits, fits) in [
             (KeySpaceLimits::DEFAULT, true),
             (KeySpaceLimits { quota_bytes: 50_000, ..KeySpaceLimits::DEFAULT }, false),

@@ -60,6 +60,9 @@ impl OpenCluster for TestCluster {
     fn is_manually_hibernated(&self) -> bool {
         false
     }
+    fn shared_access(&self, _: &str) -> Vec<tenant_apiserver::SharedAccess> {
+        Vec::new()
+    }
     fn keep_awake(&self) -> ClusterGuard<'static> {
         Box::new(())
     }

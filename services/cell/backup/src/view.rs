@@ -9,22 +9,23 @@ use api_machinery::Status;
 use async_trait::async_trait;
 use base_ids::ClusterId;
 use base_net::tasks::TaskGroup;
-use fleet_model::history::ChangePage;
+use fleet_model::history::{ChangePage, UndoRequest};
 use parking_lot::Mutex;
-use store_backup::RestorePoint;
+use store_backup::{RestorePoint, RestoredState};
 use store_mvcc::{KeySpace, KeySpaceLimits, Revision};
 use store_raft::RaftGroup;
 use tenant_apiserver::{
-    CHANGES_PATH, ChangesRequest, ControlPlane, HISTORY_PREFIX, MountedService, Request, Response,
+    CHANGES_PATH, ChangesRequest, ControlPlane, HISTORY_PREFIX, MountedService, PastState, Request, Response,
     hold_while_streaming,
 };
+use tenant_auth::UNDO_PATH;
 use tenant_client::UserInfo;
 use tenant_outbound::EgressDialer;
 use tokio::time::Instant;
 
 use crate::cluster::OpenCluster;
 use crate::jobs::{Job, JobKind};
-use crate::{BackupService, RestoreError, changes};
+use crate::{BackupService, RestoreError, changes, revert};
 
 /// Maximum number of views per cell, whether loading, in use or cached. Each holds a whole cluster in memory.
 const MAX_VIEWS: usize = 6;
@@ -50,7 +51,7 @@ struct CachedView {
 
 /// A slot in the view cache, which holds the control plane once it is loaded. It is not evicted while a
 /// request holds it.
-type ViewSlot = Arc<OnceLock<Arc<ControlPlane>>>;
+type ViewSlot = Arc<OnceLock<PastState>>;
 
 impl CachedView {
     fn is_in_use(&self) -> bool {
@@ -118,21 +119,21 @@ impl HistoryMount {
         hosted: &dyn OpenCluster,
         revision: Revision,
         held_slot: &OnceLock<ViewSlot>,
-    ) -> Result<Arc<ControlPlane>, Status> {
+    ) -> Result<PastState, Status> {
         let _loading = self.loading.lock().await;
         let slot = self.backups.views.acquire((hosted.id(), revision)).ok_or_else(|| {
             Status::too_many_requests("too many past revisions are being read at once", RETRY_AFTER_SECONDS)
         })?;
         let slot = held_slot.get_or_init(|| slot);
-        if let Some(plane) = slot.get() {
-            return Ok(plane.clone());
+        if let Some(past) = slot.get() {
+            return Ok(past.clone());
         }
-        let plane = self.load(hosted, revision).await?;
+        let past = self.load(hosted, revision).await?;
         // Its size is unknown until it is loaded. Keeping it would make the cluster refuse writes.
         if !hosted.share().memory().has_room_to_store(0) {
             return Err(RestoreError::OverBudget.into_status());
         }
-        Ok(slot.get_or_init(|| plane).clone())
+        Ok(slot.get_or_init(|| past).clone())
     }
 
     async fn list_changes(
@@ -144,12 +145,21 @@ impl HistoryMount {
         changes::list(&self.backups, hosted, request).await
     }
 
-    async fn load(&self, hosted: &dyn OpenCluster, revision: Revision) -> Result<Arc<ControlPlane>, Status> {
+    async fn plan_undo(
+        &self,
+        hosted: &dyn OpenCluster,
+        request: ChangesRequest,
+    ) -> Result<UndoRequest, Status> {
+        let _loading = self.loading.lock().await;
+        revert::plan_undo(&self.backups, hosted, request).await
+    }
+
+    async fn load(&self, hosted: &dyn OpenCluster, revision: Revision) -> Result<PastState, Status> {
         let to_status = RestoreError::into_status;
         let backups = &self.backups;
         let job = Job { cluster: hosted.id(), kind: JobKind::History };
         let read = backups.read(&job, hosted.id(), Some(hosted), RestorePoint::Revision(revision));
-        let mut entries = read.await.map_err(to_status)?.entries;
+        let RestoredState { at, replaced_at_ms, mut entries, .. } = read.await.map_err(to_status)?;
         let space = backups.jobs.compute(&job, move || {
             entries.retain(|_, entry| tenant_restore::is_viewable(entry));
             base_fair_cpu::without_permit(|| {
@@ -172,7 +182,7 @@ impl HistoryMount {
         let plane = ControlPlane::start_with_share(hosted.share().clone(), config);
         let plane = plane.map_err(|error| Status::internal(error.to_string()))?;
         plane.registry().set_emulation_version(hosted.plane().registry().emulation_version());
-        Ok(plane)
+        Ok(PastState { plane, until_ms: replaced_at_ms.unwrap_or(at.at_ms) })
     }
 }
 
@@ -189,15 +199,23 @@ impl MountedService for HistoryMount {
     async fn serve(&self, user: UserInfo, request: Request) -> Response {
         let is_history = request.uri().path().starts_with(HISTORY_PREFIX);
         let is_changes = request.uri().path() == CHANGES_PATH;
+        let is_undo = request.uri().path() == UNDO_PATH;
         match self.hosted.get().filter(|_| is_history).and_then(Weak::upgrade) {
             Some(hosted) if is_changes => {
                 let list = |request| self.list_changes(&*hosted, request);
-                hosted.plane().serve_changes(user, request, list).await
+                let shared = hosted.shared_access(&user.name);
+                hosted.plane().serve_changes(user, shared, request, list).await
+            }
+            Some(hosted) if is_undo => {
+                let plan = |request| self.plan_undo(&*hosted, request);
+                let shared = hosted.shared_access(&user.name);
+                hosted.plane().serve_changes(user, shared, request, plan).await
             }
             Some(hosted) => {
                 let held_slot = OnceLock::new();
                 let view = |revision| self.view(&*hosted, revision, &held_slot);
-                let response = hosted.plane().serve_history(user, request, view).await;
+                let shared = hosted.shared_access(&user.name);
+                let response = hosted.plane().serve_history(user, shared, request, view).await;
                 match held_slot.into_inner() {
                     Some(slot) => hold_while_streaming(response, slot),
                     None => response,

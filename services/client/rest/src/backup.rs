@@ -3,9 +3,13 @@
 use base_ids::Slug;
 use fleet_model::ClusterRef;
 use fleet_model::backup::{
-    BackupVerification, CreateFork, Fork, RestoreCluster, RestorePoint, RestorePoints, RestorePreview,
-    RestoreResult, RestoreTarget, Undelete,
+    BackupVerification, CreateFork, Fork, RequestedPoint, RestoreCluster, RestorePoint, RestorePoints,
+    RestorePreview, RestoreResult, Undelete,
 };
+use fleet_model::history::{ChangeType, UndoRequest};
+use reqwest::Method;
+use reqwest::header::CONTENT_TYPE;
+use serde_json::Value;
 
 use crate::lifecycle::cluster_path;
 use crate::{ManagerClient, Result, encode_segment};
@@ -28,12 +32,12 @@ impl ManagerClient {
         &self,
         org: &Slug,
         cluster: impl Into<ClusterRef>,
-        point: RestoreTarget,
+        point: impl Into<RequestedPoint>,
     ) -> Result<RestorePoint> {
         self.get(&format!(
             "{}/restore-points/{}",
             cluster_path(org, cluster),
-            encode_segment(&point.to_string())
+            encode_segment(&point.into().to_string())
         ))
         .await
     }
@@ -65,7 +69,7 @@ impl ManagerClient {
         &self,
         org: &Slug,
         source: impl Into<ClusterRef>,
-        point: RestoreTarget,
+        point: RequestedPoint,
         replace_lost_volumes: bool,
     ) -> Result<RestorePreview> {
         let query = format!("point={}", encode_segment(&point.to_string()));
@@ -100,6 +104,55 @@ impl ManagerClient {
         request: &Undelete,
     ) -> Result<RestoreResult> {
         self.run_restore(&cluster_path(org, cluster), "undelete", request).await
+    }
+    /// Returns the Kubernetes request that reverses the change with this revision, without sending it.
+    pub async fn plan_undo(
+        &self,
+        org: &Slug,
+        cluster: impl Into<ClusterRef>,
+        revision: u64,
+    ) -> Result<UndoRequest> {
+        self.get(&format!("{}/proxy/history/undo?revision={revision}", cluster_path(org, cluster))).await
+    }
+    /// Sends the request of [`ManagerClient::plan_undo`] as the caller, and returns the cluster's response.
+    pub async fn undo(
+        &self,
+        org: &Slug,
+        cluster: impl Into<ClusterRef>,
+        request: &UndoRequest,
+        dry_run: bool,
+    ) -> Result<Value> {
+        let UndoRequest { change_type, group, version, plural, namespace, name, body } = request;
+        let mut segments = if group.is_empty() { vec!["api", version] } else { vec!["apis", group, version] };
+        segments.extend(namespace.iter().flat_map(|namespace| ["namespaces", namespace]));
+        segments.push(plural);
+        segments.extend((*change_type != ChangeType::Deleted).then_some(name.as_str()));
+
+        // The names come from a cell, which must not lead the caller's credential out of its cluster's path.
+        if segments.iter().any(|segment| matches!(*segment, "" | "." | "..")) {
+            return Err(self.invalid_response("the undo has an invalid path".into()));
+        }
+        let encoded: Vec<String> =
+            segments.iter().map(|segment| encode_segment(segment).replace("%2E", ".")).collect();
+        let query = if dry_run { "?dryRun=All" } else { "" };
+        let path = format!("{}/proxy/{}{query}", cluster_path(org, cluster), encoded.join("/"));
+
+        let mut body = body.clone();
+        let method = match change_type {
+            ChangeType::Created => Method::DELETE,
+            ChangeType::Updated => Method::PATCH,
+            ChangeType::Deleted => Method::POST,
+        };
+        // A DELETE with a body has all of its options there.
+        if let Some(options) = body.as_object_mut().filter(|_| dry_run && method == Method::DELETE) {
+            options.insert("dryRun".to_owned(), ["All"].into());
+        }
+
+        let content_type =
+            if method == Method::PATCH { "application/merge-patch+json" } else { "application/json" };
+        let request = self.http.request(method.clone(), format!("{}{path}", self.server));
+        let request = request.header(CONTENT_TYPE, content_type).body(body.to_string());
+        self.json(self.execute(method, path, request).await?).await
     }
     async fn run_restore(
         &self,

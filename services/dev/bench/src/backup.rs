@@ -71,7 +71,7 @@ impl BackupBench {
             let request = CreateFork {
                 source: demo.to_string(),
                 name: name.clone(),
-                point: RestoreTarget::Latest,
+                point: RestoreTarget::Latest.into(),
                 replicas: None,
                 replace_lost_volumes: false,
             };
@@ -84,7 +84,7 @@ impl BackupBench {
         }
 
         let restore_request = |revision| RestoreCluster {
-            point: RestoreTarget::Revision(revision),
+            point: RestoreTarget::Revision(revision).into(),
             with_rbac: false,
             replace_lost_volumes: false,
         };

@@ -46,6 +46,11 @@ impl AccessPolicy {
             AccessPolicy::View => "view",
         }
     }
+
+    /// Returns true if this policy has all permissions of `other`.
+    pub fn includes(self, other: AccessPolicy) -> bool {
+        self == other || self == AccessPolicy::Admin || other == AccessPolicy::View
+    }
 }
 
 /// Gives a principal access to a cluster or to some of its namespaces. A principal that entries name gets only those,

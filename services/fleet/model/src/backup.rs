@@ -21,6 +21,26 @@ pub enum RestoreTarget {
     Time(Timestamp),
 }
 
+/// A point as a user gives it. Its text form is that of a [`RestoreTarget`], or `before:REVISION`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub enum RequestedPoint {
+    State(RestoreTarget),
+    /// The state before the change with this revision began. A deletion begins long before its object disappears.
+    Before(u64),
+}
+
+/// Asks a cell for the revision of a [`RequestedPoint::Before`].
+#[derive(Debug, Serialize, Deserialize)]
+pub struct RevisionBeforeQuery {
+    pub revision: u64,
+}
+
+impl crate::ClusterQuery for RevisionBeforeQuery {
+    const NAME: &'static str = "revision_before";
+    type Response = u64;
+}
+
 /// A state of a cluster that its backup contains.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct RestorePoint {
@@ -57,9 +77,10 @@ pub struct RestorePoints {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RestoreCluster {
-    /// The state to restore: `latest`, a revision, or an RFC 3339 time.
+    /// The state to restore: `latest`, a revision, an RFC 3339 time, or `before:REVISION` for the state before the
+    /// change with that revision began.
     #[schema(value_type = String, example = "2026-01-02T15:04:05Z")]
-    pub point: RestoreTarget,
+    pub point: RequestedPoint,
     /// Also restore RBAC roles and bindings. This can bring back permissions that were removed since.
     #[serde(default)]
     pub with_rbac: bool,
@@ -115,7 +136,7 @@ pub struct RestorePreview {
 /// Something that does not simply come back, or that happens a second time.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct RestoreWarning {
-    /// `data`, `credentials`, `addresses` or `work`.
+    /// `data`, `credentials`, `addresses`, `work` or `security`.
     pub category: String,
     /// Identifies the warning for programs, such as `VolumeDeleted`. Later versions may add reasons.
     pub reason: String,
@@ -179,10 +200,10 @@ pub struct CreateFork {
     pub source: String,
     #[schema(value_type = String, pattern = "^[a-z]([a-z0-9-]{0,38}[a-z0-9])?$")]
     pub name: Slug,
-    /// The state to copy: `latest` (the default), a revision, or an RFC 3339 time.
+    /// The state to copy: `latest` (the default), a revision, an RFC 3339 time, or `before:REVISION`.
     #[serde(default)]
     #[schema(value_type = String, example = "latest")]
-    pub point: RestoreTarget,
+    pub point: RequestedPoint,
     /// Number of control plane replicas: 1, 3 or 5. The default is set by the operator, and is normally 3 in a
     /// fleet with three hosts.
     #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "crate::whole_number")]
@@ -258,6 +279,53 @@ impl TryFrom<String> for RestoreTarget {
 
 impl From<RestoreTarget> for String {
     fn from(point: RestoreTarget) -> String {
+        point.to_string()
+    }
+}
+
+impl Default for RequestedPoint {
+    fn default() -> RequestedPoint {
+        RequestedPoint::State(RestoreTarget::Latest)
+    }
+}
+
+impl From<RestoreTarget> for RequestedPoint {
+    fn from(target: RestoreTarget) -> RequestedPoint {
+        RequestedPoint::State(target)
+    }
+}
+
+impl FromStr for RequestedPoint {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<RequestedPoint, String> {
+        match text.strip_prefix("before:").map(str::parse) {
+            Some(Ok(revision)) => Ok(RequestedPoint::Before(revision)),
+            Some(Err(_)) => Err("`before:` must be followed by the revision of a change".to_owned()),
+            None => text.parse().map(RequestedPoint::State),
+        }
+    }
+}
+
+impl fmt::Display for RequestedPoint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            RequestedPoint::State(target) => target.fmt(f),
+            RequestedPoint::Before(revision) => write!(f, "before:{revision}"),
+        }
+    }
+}
+
+impl TryFrom<String> for RequestedPoint {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<RequestedPoint, String> {
+        text.parse()
+    }
+}
+
+impl From<RequestedPoint> for String {
+    fn from(point: RequestedPoint) -> String {
         point.to_string()
     }
 }

@@ -13,6 +13,9 @@ pub struct ClusterDirectives {
     // Directives that are stored in the row.
     /// The access of developers and viewers to the cluster.
     pub access_entries: crate::access::AccessEntries,
+    /// The times at which that access began.
+    #[serde(skip_serializing_if = "crate::access_starts::AccessStarts::is_empty")]
+    pub access_starts: crate::access_starts::AccessStarts,
     /// The installed and the removed add-ons, in the order of their last change.
     pub addons: Vec<crate::addon::DesiredAddon>,
     /// The last change of the Kubernetes version. Only the manager reads it.

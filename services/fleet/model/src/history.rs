@@ -56,3 +56,19 @@ pub struct ChangePage {
     /// The start of the retained history. `None` if the cluster has no backup.
     pub oldest: Option<Timestamp>,
 }
+
+/// The Kubernetes request that reverses a change, as `/history/undo` returns it. The user sends it to the cluster.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UndoRequest {
+    /// The type of the change. A creation is reversed by a DELETE, an update by a PATCH, and a deletion by a POST.
+    #[serde(rename = "type")]
+    pub change_type: ChangeType,
+    /// Empty for the core group.
+    pub group: String,
+    pub version: String,
+    pub plural: String,
+    pub namespace: Option<String>,
+    pub name: String,
+    /// The options of the DELETE, a JSON merge patch, or the object.
+    pub body: serde_json::Value,
+}

@@ -6,6 +6,7 @@
 //! Not here: SQL, HTTP and gRPC.
 
 pub mod access;
+pub mod access_starts;
 pub mod accounts;
 mod activity;
 mod actor;

@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use base_ids::{CellId, ClusterId};
 use fleet_model::Cluster;
-use fleet_model::backup::{PreviewAction, RestorePreview, RestorePreviewQuery};
+use fleet_model::backup::{
+    PreviewAction, RequestedPoint, RestorePreview, RestorePreviewQuery, RestoreTarget, RevisionBeforeQuery,
+};
 use fleet_model::replication::CellState;
 use fleet_model::shard::ShardName;
 use fleet_rpc::cell_client::CellClient;
@@ -132,6 +134,30 @@ pub fn preview<'a>(
             async move { cell.query_cluster(request).await }
         });
         cell_calls::parse_query_response::<RestorePreviewQuery>(response.await)
+    })
+}
+
+/// Replaces `before:REVISION` with the revision that the cluster's backup has for it.
+///
+/// # Errors
+/// `Conflict` if the backup does not have that change. A cell of an earlier version refuses the query.
+pub fn resolve_point<'a>(
+    state: &'a LifecycleState,
+    cluster: &'a Cluster,
+    point: RequestedPoint,
+) -> BoxFuture<'a, Result<RestoreTarget, ApiError>> {
+    Box::pin(async move {
+        let revision = match point {
+            RequestedPoint::State(target) => return Ok(target),
+            RequestedPoint::Before(revision) => revision,
+        };
+
+        let request = cell_calls::query_request(cluster, &RevisionBeforeQuery { revision })?;
+        let response = call_any_cell(state, cluster, StandIn::IfLost, |mut cell| {
+            let request = request.clone();
+            async move { cell.query_cluster(request).await }
+        });
+        cell_calls::parse_query_response::<RevisionBeforeQuery>(response.await).map(RestoreTarget::Revision)
     })
 }
 

@@ -18,6 +18,8 @@ pub struct RestoredState {
     pub generation: u64,
     /// The revision of the state, and the time of the last change in it.
     pub at: TimedRevision,
+    /// The time of the next change, if the generation has one.
+    pub replaced_at_ms: Option<i64>,
     pub entries: EntryMap,
 }
 
@@ -103,14 +105,19 @@ impl BackupStore {
         };
 
         let position = TimedRevision { revision, at_ms: generation.first.at_ms };
-        let mut restored =
-            RestoredState { generation: generation.id, at: position, entries: EntryMap::new() };
+        let mut restored = RestoredState {
+            generation: generation.id,
+            at: position,
+            replaced_at_ms: None,
+            entries: EntryMap::new(),
+        };
         // Set if the change just before or just after the requested time has a wrong time.
         let mut is_time_uncertain = false;
         let replayed = replay(&store, &manifest, generation, |BackupRecord { at: position, key, entry }| {
             if position.revision > revision || position.at_ms > until_ms {
                 is_time_uncertain |= manifest.is_from_future(generation, position.at_ms);
                 restored.at.revision = revision.min(previous_revision(position.revision));
+                restored.replaced_at_ms = Some(position.at_ms);
                 return ControlFlow::Break(());
             }
             is_time_uncertain = position.revision > generation.first.revision

@@ -55,6 +55,7 @@ pub use metrics::{
     ADMISSION_DURATION_BUCKETS, AdmissionLabels, AdmissionMetrics, AdmissionPhase, AdmissionSeries,
 };
 pub use optional::{AdmissionSettings, EventRateLimiter, EventScope};
+pub use pod_security::pod_security_violation;
 pub use policy::{MutatingAdmissionPolicy, ValidatingAdmissionPolicy};
 pub use quota::{QuotaEvaluator, is_ignored_by_quota};
 pub use reinvocation::ReinvocationContext;

@@ -153,6 +153,20 @@ impl AdmissionPlugin for PodSecurity {
     }
 }
 
+/// Returns the reasons for which the `enforce` level of `namespace` would reject `pod`, if there are any.
+pub fn pod_security_violation(
+    pod: &Document,
+    namespace: &Document,
+    settings: Option<&crate::AdmissionSettings>,
+) -> Option<String> {
+    let policy = SecurityPolicy::from_labels("enforce", |key| {
+        namespace.label(key).or_else(|| settings?.pod_security_default(namespace.name(), key))
+    });
+    let messages = violations(pod.spec()?, pod.get("metadata.annotations"), policy);
+    let reasons: Vec<&str> = messages.iter().filter_map(|message| message.split(" (").next()).collect();
+    (!reasons.is_empty()).then(|| format!("{policy} forbids: {}", reasons.join(", ")))
+}
+
 /// Returns the name and image of each of a pod's containers.
 fn images(pod: &Document) -> Vec<(&str, Option<&str>)> {
     let lists = ["spec.initContainers", "spec.containers", "spec.ephemeralContainers"];

@@ -54,7 +54,7 @@ pub use audit::{AuditBackend, AuditScope, AuditSender, ORIGIN_ANNOTATION, REVISI
 pub use client_load::{ClientLoad, LoadCounts};
 pub use control_plane::{ControlPlane, ControlPlaneConfig, DisabledComponents, StartError};
 pub use hibernation_stub::{HibernationStub, error_response};
-pub use history::{CHANGES_PATH, ChangesRequest, HISTORY_PREFIX};
+pub use history::{CHANGES_PATH, ChangesRequest, HISTORY_PREFIX, HistoryLimit, PastState, SharedAccess};
 pub use limits::FIXED_LIMITS;
 pub use local_client::LocalClient;
 pub use mount::MountedService;

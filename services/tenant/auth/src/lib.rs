@@ -51,7 +51,7 @@ pub use origin::{
     REQUESTER_GROUP_PREFIX,
 };
 pub use pki::{API_SERVER_NAMES, ClusterPki, PkiEntryError, is_api_server_name, kubeconfig};
-pub use rbac::access_entries::ClusterAccessEntry;
+pub use rbac::access_entries::{ClusterAccessEntry, UNDO_PATH};
 pub use rbac::{PolicyRule, RbacAuthorizer, RbacEscalationCheck, uncovered_rules};
 pub use revocations::UserRevocation;
 pub use rotation::{KeyPhase, KeyRotation, RotatedKey};

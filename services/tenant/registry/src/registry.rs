@@ -94,6 +94,11 @@ impl Registry {
         }
     }
 
+    /// Returns the settings that apply to the next write, unless they are the defaults.
+    pub fn applied_admission_settings(&self) -> Option<Arc<tenant_admission::AdmissionSettings>> {
+        self.admission_settings.load_full()
+    }
+
     /// Sets the client for conversion webhooks. Until it is set, requests that need a webhook fail. The
     /// client looks up Services in this cluster, so it can only be built after the registry.
     pub fn set_outbound(&self, outbound: Arc<dyn Outbound>) {

@@ -5,16 +5,20 @@
 //! applied plan is completed by planning again, if no [`RestorePlan::inseparable`] writes were split. Start with `rules`, which defines how each kind is treated.
 //! `review` then compares the outcome with the world outside the objects, repairs it, and adds the plan's warnings.
 //!
+//! [`plan_undo`] reverses one change with an ordinary request, and [`DeletionTracker`] finds where a deletion began.
+//!
 //! Planning parses each object only a few times, and never compares every object with every other. It calls [`pace`]
 //! for each object, so inside a job it shares the CPU and can be canceled.
 //!
 //! Not here: I/O. `store/backup` reads the past state, and `cell/backup` applies a plan.
 
+mod deletions;
 mod review;
 mod rules;
 #[cfg(test)]
 mod tests;
 mod undelete;
+mod undo;
 mod warnings;
 
 use std::collections::{HashMap, HashSet};
@@ -27,10 +31,12 @@ use store_mvcc::{
     EntryMap, EntryMark, KeyPrecondition, MemoSlot, Revision, StoreKey, StoredEntry, StoredValue, WriteOp,
 };
 
+pub use deletions::{DeletionStart, DeletionTracker};
 pub use rules::{is_backed_up, is_viewable};
 pub use undelete::{
     UndeleteError, check_undelete, finish_undelete, is_live, object_key, resource_of, undelete,
 };
+pub use undo::{ROLLOUT_ANNOTATION, UndoError, UndoPlan, plan_undo};
 pub use warnings::{PlanWarning, WarningReason};
 
 use review::{PlanKind, Review};

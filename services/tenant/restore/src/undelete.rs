@@ -297,7 +297,7 @@ fn with_dependents<'a>(past: &'a EntryMap, root: &StoreKey) -> BTreeSet<&'a Stor
 }
 
 /// Returns the keys of the Namespace and the CRD that `key` depends on.
-fn parent_keys(key: &StoreKey) -> impl Iterator<Item = StoreKey> + use<> {
+pub(crate) fn parent_keys(key: &StoreKey) -> impl Iterator<Item = StoreKey> + use<> {
     let definition = key.collection.split_once('/');
     let definition = definition
         .map(|(group, plural)| StoreKey::new("customresourcedefinitions", format!("{plural}.{group}")));

@@ -37,6 +37,7 @@ pub enum WarningReason {
     VolumeContentsNotRestored,
     VolumeLeftBehind,
     VolumeRetained,
+    DeletionInProgress,
     NewCertificateAuthority,
     ServiceAccountRecreated,
     TokenNotRestored,
@@ -51,16 +52,22 @@ pub enum WarningReason {
     RunsAgain,
     CronJobCatchesUp,
     JobStaysFinished,
+    PodSecurityReverted,
+    PodSecurityViolated,
+    PolicyDeleted,
+    PolicyReverted,
+    PolicyRecreated,
 }
 
 impl WarningReason {
-    /// Returns `data`, `credentials`, `addresses` or `work`.
+    /// Returns `data`, `credentials`, `addresses`, `work` or `security`.
     pub fn category(self) -> &'static str {
         match self {
             _ if self < Self::NewCertificateAuthority => "data",
             _ if self < Self::LoadBalancerAddressChanged => "credentials",
             _ if self < Self::SecondCopy => "addresses",
-            _ => "work",
+            _ if self < Self::PodSecurityReverted => "work",
+            _ => "security",
         }
     }
 
@@ -106,6 +113,10 @@ impl WarningReason {
             Self::VolumeRetained => {
                 "These volumes and snapshots keep or get the policy Retain, because their earlier policy could delete \
                  data that exists now. A claim that was being deleted in that state is still deleted."
+            }
+            Self::DeletionInProgress => {
+                "The deletion of these objects had already begun in that state, so they are deleted again, with what \
+                 they contain or own. To keep them, choose the point before their deletion."
             }
             Self::NewCertificateAuthority => {
                 "The fork has its own CA and signing keys. No kubeconfig, certificate or token of the source works in it."
@@ -154,6 +165,22 @@ impl WarningReason {
             Self::JobStaysFinished => {
                 "These Jobs have finished since, and do not run again. The restore removes any objects that they \
                  created."
+            }
+            Self::PodSecurityReverted => {
+                "These namespaces return to earlier Pod Security labels, which may admit pods that are rejected now."
+            }
+            Self::PodSecurityViolated => {
+                "These pods come back although Pod Security admission would reject them in their namespaces."
+            }
+            Self::PolicyDeleted => {
+                "These policies, webhooks and quotas are deleted, so what they forbid is allowed again."
+            }
+            Self::PolicyReverted => {
+                "These policies, webhooks and quotas return to earlier rules, which may allow what is forbidden now."
+            }
+            Self::PolicyRecreated => {
+                "These deleted policies, webhooks and quotas apply again. They may allow, refuse or change what is not \
+                 affected now."
             }
         }
     }

@@ -186,7 +186,7 @@ impl Resource for ClusterResource {
                 .with_validator(checks::reference),
                 Attribute::text(
                     "fork_point",
-                    "The state of `fork_source` to copy: `latest`, which is the default, a revision or an RFC 3339 time.",
+                    "The state of `fork_source` to copy: `latest`, which is the default, a revision, an RFC 3339 time, or `before:REVISION`.",
                 )
                 .unreadable()
                 .immutable(FORK_IS_FIXED),

@@ -209,6 +209,14 @@ impl OpenCluster for HostedCluster {
     fn is_manually_hibernated(&self) -> bool {
         self.assignment.borrow().hibernated.is_some()
     }
+    fn shared_access(&self, user: &str) -> Vec<tenant_apiserver::SharedAccess> {
+        let to_access = |start: &fleet_model::access_starts::AccessStart| tenant_apiserver::SharedAccess {
+            namespace: start.namespace.clone(),
+            role: start.policy.as_str(),
+            since_ms: start.since_ms,
+        };
+        self.assignment.borrow().directives.access_starts.of(user).iter().map(to_access).collect()
+    }
     fn keep_awake(&self) -> ClusterGuard<'static> {
         Box::new(self.activity.enter())
     }

@@ -87,6 +87,14 @@ pub(crate) async fn handle(service: &CellService, request: &QueryClusterRequest)
             respond(json, |query| restore_progress(service, id, query)).await
         }
         RestorePreviewQuery::NAME => respond(json, |query| restore_preview(service, id, query)).await,
+        fleet_model::backup::RevisionBeforeQuery::NAME => {
+            respond(json, |query: fleet_model::backup::RevisionBeforeQuery| async move {
+                let cluster = parse_cluster_id(id)?;
+                let hosted = service.replicas().get_or_wake(cluster).await;
+                cell_backup::handlers::revision_before(backups, cluster, hosted, query.revision).await
+            })
+            .await
+        }
         fleet_model::key_rotation::KeysQuery::NAME => {
             respond(json, |query| key_rotation::handle(service, id, query)).await
         }

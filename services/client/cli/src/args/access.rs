@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use base_ids::Slug;
 use clap::{Args, Subcommand};
-use fleet_model::backup::RestoreTarget;
+use fleet_model::backup::RequestedPoint;
 
 use super::verbs::parse_duration;
 use super::{
@@ -26,10 +26,10 @@ pub struct KubeconfigArgs {
     /// Lifetime of the client certificate, such as 90m or 12h. Implies --certificate. Default: 28 days
     #[arg(long, value_parser = parse_duration, value_name = "TIME")]
     pub expires_in: Option<Duration>,
-    /// Show an earlier state of the cluster, read-only: a revision, or a time such as 2026-01-02T15:04:05Z. Implies
-    /// --certificate
-    #[arg(long, value_name = "POINT", conflicts_with = "merge")]
-    pub at: Option<RestoreTarget>,
+    /// Show an earlier state of the cluster, read-only: an age such as 10m, a time in RFC 3339, a revision, or
+    /// before:REVISION. Implies --certificate
+    #[arg(long, value_name = "POINT", value_parser = super::history::parse_point, conflicts_with = "merge")]
+    pub at: Option<RequestedPoint>,
 }
 
 #[derive(Debug, Subcommand)]

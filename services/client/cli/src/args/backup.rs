@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use base_ids::Slug;
 use clap::{Args, Subcommand};
-use fleet_model::backup::RestoreTarget;
+use fleet_model::backup::RequestedPoint;
 
+use super::history::parse_point;
 use super::verbs::{OutputArgs, WaitArgs, parse_duration, parse_replicas};
 use super::{Changes, ClusterOperand, ConfirmArgs, Destroys, Reads, examples};
 
@@ -25,15 +26,17 @@ pub enum BackupCommand {
     /// Nodes, tokens and keys are not changed. To bring back one object, see `roadstead history undelete`.
     #[command(after_help = examples(&[
         "roadstead cluster restore prod --to 2026-01-02T15:04:05Z",
-        "roadstead cluster restore prod --to 4711 --dry-run",
+        "roadstead cluster restore prod --to 10m",
+        "roadstead cluster restore prod --to before:4711 --dry-run",
         "roadstead cluster restore prod --to 4711 --with-rbac",
     ]))]
     Restore {
         #[command(flatten)]
         target: ClusterOperand<Destroys>,
-        /// State to restore: a revision, or a time such as 2026-01-02T15:04:05Z
-        #[arg(long, value_name = "POINT")]
-        to: RestoreTarget,
+        /// State to restore: an age such as 10m, a time in RFC 3339, a revision, or before:REVISION for the state
+        /// before that change began
+        #[arg(long, value_name = "POINT", value_parser = parse_point)]
+        to: RequestedPoint,
         /// Also restore RBAC roles and bindings, including permissions that were revoked since
         #[arg(long)]
         with_rbac: bool,
@@ -55,9 +58,9 @@ pub enum BackupCommand {
         /// Name of the new cluster
         #[arg(long)]
         name: Slug,
-        /// State to copy: a revision, or a time such as 2026-01-02T15:04:05Z
-        #[arg(long, default_value = "latest", value_name = "POINT")]
-        at: RestoreTarget,
+        /// State to copy: an age such as 10m, a time in RFC 3339, a revision, or before:REVISION
+        #[arg(long, default_value = "latest", value_name = "POINT", value_parser = parse_point)]
+        at: RequestedPoint,
         /// Number of control plane replicas: 1, 3 or 5
         #[arg(long, value_parser = parse_replicas)]
         replicas: Option<u8>,

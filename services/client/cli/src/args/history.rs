@@ -1,10 +1,10 @@
 //! Command-line definitions for the history of a cluster's objects.
 
 use clap::{Args, Subcommand};
-use fleet_model::backup::RestoreTarget;
+use fleet_model::backup::{RequestedPoint, RestoreTarget};
 
 use super::audit::{AuditRangeArgs, parse_time};
-use super::{ClusterArgs, Destroys, OutputArgs, PreviewArgs, Reads, examples};
+use super::{ClusterArgs, ConfirmArgs, Destroys, OutputArgs, PreviewArgs, Reads, examples};
 
 #[derive(Debug, Subcommand)]
 pub enum HistoryCommand {
@@ -21,7 +21,17 @@ pub enum HistoryCommand {
         "roadstead history diff configmap/settings --from 4710 --to 4711",
     ]))]
     Diff(DiffArgs),
+    /// Reverse one change, and keep the later ones
+    ///
+    /// This deletes a created object, reverses the fields of an update, or brings back a deleted object.
+    #[command(after_help = examples(&[
+        "roadstead history undo deployment/web --cluster prod -n shop",
+        "roadstead history undo 4711 --cluster prod --dry-run",
+    ]))]
+    Undo(UndoArgs),
     /// Restore a deleted namespace or object, with the objects that it contained or owned
+    ///
+    /// Without admin rights on the whole cluster, this creates the one object again under your name.
     #[command(after_help = examples(&[
         "roadstead history undelete namespace shop --cluster prod --dry-run",
         "roadstead history undelete namespace shop --cluster prod --replace-lost-volumes",
@@ -74,15 +84,47 @@ pub struct DiffArgs {
     /// Namespace of the object
     #[arg(long, short = 'n', default_value = "default")]
     pub namespace: String,
-    /// Earlier point to compare: a revision, an age such as 2h, or a time in RFC 3339
+    /// Earlier point to compare: a revision, before:REVISION, an age such as 2h, or a time in RFC 3339
     #[arg(long, value_name = "POINT", value_parser = parse_point)]
-    pub from: RestoreTarget,
+    pub from: RequestedPoint,
     /// Later point to compare: a revision, an age such as 1h, or a time in RFC 3339
     #[arg(long, value_name = "POINT", value_parser = parse_point, default_value = "latest")]
-    pub to: RestoreTarget,
+    pub to: RequestedPoint,
     /// Print the values of a Secret
     #[arg(long)]
     pub show_secrets: bool,
+}
+
+#[derive(Debug, Args)]
+pub struct UndoArgs {
+    #[command(flatten)]
+    pub target: ClusterArgs<Destroys>,
+    /// Revision of the change, or an object whose last change to reverse
+    #[arg(value_name = "REVISION|RESOURCE/NAME", value_parser = parse_change)]
+    pub change: ChangeSelector,
+    /// Namespace of the object
+    #[arg(long, short = 'n', default_value = "default")]
+    pub namespace: String,
+    #[command(flatten)]
+    pub confirm: ConfirmArgs,
+    #[command(flatten)]
+    pub output_args: OutputArgs,
+}
+
+#[derive(Debug, Clone)]
+pub enum ChangeSelector {
+    Revision(u64),
+    /// The last change of the object with this resource type and name.
+    Last(String, String),
+}
+
+fn parse_change(text: &str) -> Result<ChangeSelector, String> {
+    if let Ok(revision) = text.parse() {
+        return Ok(ChangeSelector::Revision(revision));
+    }
+    let (resource, name) =
+        parse_object(text).map_err(|_| "expected a revision, or a type and a name such as deployment/web")?;
+    Ok(ChangeSelector::Last(resource, name))
 }
 
 fn parse_object(text: &str) -> Result<(String, String), String> {
@@ -91,9 +133,12 @@ fn parse_object(text: &str) -> Result<(String, String), String> {
     Ok((resource.to_owned(), name.to_owned()))
 }
 
-fn parse_point(text: &str) -> Result<RestoreTarget, String> {
-    let point = text.parse().ok().or_else(|| parse_time(text).ok().map(RestoreTarget::Time));
+/// An age becomes a time here, so that a preview and its change have the same point.
+pub(super) fn parse_point(text: &str) -> Result<RequestedPoint, String> {
+    let point =
+        text.parse().ok().or_else(|| parse_time(text).ok().map(|time| RestoreTarget::Time(time).into()));
     point.ok_or_else(|| {
-        "expected a revision, an age such as 2h, or a time such as 2030-01-31T12:00:00Z".to_owned()
+        "expected a revision, before:REVISION, an age such as 2h, or a time such as 2030-01-31T12:00:00Z"
+            .to_owned()
     })
 }

@@ -1,9 +1,9 @@
 //! `roadstead cluster restore-points|restore|fork`, `roadstead history undelete` and `roadstead fleet verify-backups`.
 
 use anyhow::{Result, ensure};
-use client_rest::ManagerClient;
+use client_rest::{ClientError, ManagerClient};
 use fleet_model::backup::{
-    CreateFork, RestoreCluster, RestoreResult, RestoreWindow, Undelete, VerifiedBackup,
+    CreateFork, RestoreCluster, RestorePreview, RestoreResult, RestoreWindow, Undelete, VerifiedBackup,
 };
 
 use super::confirm::counted;
@@ -138,10 +138,10 @@ pub(super) async fn undelete(
     client: &ManagerClient,
     target: &TargetCluster,
     request: Undelete,
+    preview: Result<RestorePreview, ClientError>,
     preview_args: &PreviewArgs,
     output: OutputFormat,
 ) -> Result<()> {
-    let preview = client.preview_undelete(&target.org, &target.cluster, &request).await;
     let decision = review(Change::Undelete, preview, preview_args, output)?;
     let Decision::Proceed { replace_lost_volumes } = decision else { return Ok(()) };
 

@@ -4,11 +4,11 @@ use anyhow::Result;
 use api_machinery::json::items;
 use client_rest::{ManagerClient, cluster_path, encode_segment};
 use fleet_model::ApiToken;
-use fleet_model::backup::{RestoreTarget, Undelete};
+use fleet_model::backup::{RequestedPoint, RestoreTarget, Undelete};
 use fleet_model::history::{MAX_CHANGES_PER_PAGE, ObjectChange};
 use serde_json::Value;
 
-use super::FleetSession;
+use super::{FleetSession, TargetCluster};
 use crate::args::history::{DiffArgs, HistoryArgs, HistoryCommand};
 use crate::exit::CliError;
 use crate::output::{TableColumns, print_line, print_list, print_stderr, sanitize};
@@ -44,11 +44,12 @@ pub(super) async fn run(fleet: &FleetSession, command: HistoryCommand) -> Result
     match command {
         HistoryCommand::List(args) => history(fleet, args).await,
         HistoryCommand::Diff(args) => diff(fleet, args).await,
+        HistoryCommand::Undo(args) => super::undo::undo(fleet, args).await,
         HistoryCommand::Undelete { target, resource, name, namespace, preview_args, output_args } => {
             let target = fleet.cluster(&target).await?;
             let replace_lost_volumes = preview_args.replace_lost_volumes;
             let request = Undelete { resource, namespace, name, replace_lost_volumes };
-            super::backup::undelete(&fleet.client, &target, request, &preview_args, output_args.output).await
+            super::undo::undelete(&fleet.client, &target, request, &preview_args, output_args.output).await
         }
     }
 }
@@ -108,6 +109,48 @@ fn describe_user(user: &str, tokens: &[ApiToken]) -> String {
     token.map_or_else(|| user.to_owned(), |token| format!("{} ({user})", token.description))
 }
 
+/// Returns a revision at which the object was as at `point`, or `None` for the present.
+async fn find_revision(
+    client: &ManagerClient,
+    target: &TargetCluster,
+    args: &DiffArgs,
+    point: RequestedPoint,
+) -> Result<Option<u64>> {
+    let time = match point {
+        RequestedPoint::State(RestoreTarget::Latest) => return Ok(None),
+        RequestedPoint::State(RestoreTarget::Revision(revision)) => return Ok(Some(revision)),
+        // An object keeps its contents while it is being deleted.
+        RequestedPoint::Before(revision) => return Ok(Some(revision.saturating_sub(1))),
+        RequestedPoint::State(RestoreTarget::Time(time)) => time,
+    };
+    match client.restore_point(&target.org, &target.cluster, point).await {
+        Err(error) if error.status() == Some(403) => {}
+        resolved => return Ok(Some(resolved?.revision)),
+    }
+
+    // Only the cluster's admins may resolve a time, so others look for the object's first change after it.
+    let (resource, name) = args.object.clone();
+    let filters = [
+        ("resource", Some(resource)),
+        ("name", Some(name)),
+        ("namespace", Some(args.namespace.clone())),
+        ("since", Some(time.to_string())),
+        ("system", Some("true".to_owned())),
+        ("limit", Some(MAX_CHANGES_PER_PAGE.to_string())),
+    ];
+    let mut first = None;
+    let mut next = None;
+    loop {
+        let query = [filters.as_slice(), &[("continue", next)]].concat();
+        let page = client.object_changes(&target.org, &target.cluster, &query).await?;
+        first = page.items.last().map(|change| change.revision).or(first);
+        next = page.next;
+        if next.is_none() {
+            return Ok(first.map(|revision| revision.saturating_sub(1)));
+        }
+    }
+}
+
 async fn diff(fleet: &FleetSession, args: DiffArgs) -> Result<()> {
     let client = &fleet.client;
     let target = fleet.cluster(&args.target).await?;
@@ -116,13 +159,9 @@ async fn diff(fleet: &FleetSession, args: DiffArgs) -> Result<()> {
 
     let mut versions = [Value::Null, Value::Null];
     for (point, version) in [args.from, args.to].into_iter().zip(&mut versions) {
-        let base = match point {
-            RestoreTarget::Latest => proxy.clone(),
-            RestoreTarget::Revision(revision) => format!("{proxy}/history/{revision}"),
-            RestoreTarget::Time(_) => {
-                let resolved = client.restore_point(&target.org, &target.cluster, point).await?;
-                format!("{proxy}/history/{}", resolved.revision)
-            }
+        let base = match find_revision(client, &target, &args, point).await? {
+            Some(revision) => format!("{proxy}/history/{revision}"),
+            None => proxy.clone(),
         };
 
         let Some(collection) = find_collection(client, &base, resource, &args.namespace).await? else {

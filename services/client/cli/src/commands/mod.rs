@@ -49,6 +49,7 @@ mod sso;
 mod store;
 mod token_cache;
 mod transfer;
+mod undo;
 mod upgrade;
 mod usage;
 mod version;

@@ -7,11 +7,12 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use base_ids::ClusterId;
 use fleet_model::access::{AccessEntry, AccessPolicy, UpdateAccessEntry};
+use fleet_model::version::FORMAT_0_2;
 use fleet_model::{Cluster, ClusterState, Page, Role};
 use manager_core::CoreState;
 use manager_core::problem::{ApiError, FieldErrors};
 use manager_identity::auth::Caller;
-use manager_identity::cluster_access::entries;
+use manager_identity::cluster_access::{entries, groups_of};
 use manager_lifecycle::{LifecycleState, settings};
 
 use super::ApiResult;
@@ -139,9 +140,39 @@ pub(crate) async fn change_entries<T>(
             let reason = "a cluster's access entries must not exceed 64 KiB; delete unused ones first";
             return Err(ApiError::Conflict(reason.to_owned()));
         }
+
+        if records_starts(state) {
+            directives.access_starts.follow(&directives.access_entries, state.now());
+        }
         Ok(result)
     })
     .await
+}
+
+/// A manager of 0.1.0 would keep the records of the entries that it deletes.
+fn records_starts(state: &CoreState) -> bool {
+    state.settings().format >= FORMAT_0_2
+}
+
+/// Records the start of the caller's access, unless it is known. That is so for the entries of roles, and for entries
+/// that were copied to a fork or created by an earlier version. Call it before issuing a credential.
+pub(super) async fn record_start(state: &LifecycleState, ctx: &ClusterContext) {
+    if ctx.role >= Role::Admin || !records_starts(state) {
+        return;
+    }
+
+    let user = ctx.caller.name();
+    let groups = groups_of(ctx.role, ctx.caller.only_cluster.is_some());
+    let recorded = settings::update_directives(state, ctx.cluster.id, |directives| {
+        // An admin of the whole cluster sees all of its history.
+        if ctx.role != Role::Developer || !directives.access_entries.makes_admin(&user, &groups) {
+            directives.access_starts.observe(&directives.access_entries, &user, &groups, state.now());
+        }
+        Ok(())
+    });
+    if let Err(error) = recorded.await {
+        tracing::warn!(error = error.response_parts().2, "failed to record the start of a user's access");
+    }
 }
 
 /// Makes a developer the admin of the cluster that they have just created or forked. Admins need no entry.

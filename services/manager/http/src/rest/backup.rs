@@ -9,7 +9,7 @@ use axum::extract::{Path, State};
 use axum::http::{HeaderMap, StatusCode};
 use base_ids::ClusterId;
 use fleet_model::backup::{
-    BackupVerification, CreateFork, Fork, RestorePoint, RestorePoints, RestoreTarget, RestoreWindow,
+    BackupVerification, CreateFork, Fork, RequestedPoint, RestorePoint, RestorePoints, RestoreWindow,
 };
 use fleet_model::{Cluster, CreateCluster};
 use fleet_rpc::{BackupPoint, BackupWindow, ListRestorePointsRequest, VerifyRestorePointRequest};
@@ -58,7 +58,7 @@ pub(super) async fn points(
     description = "Reads and verifies the complete state at this point. The cluster's Kubernetes API serves it \
      read-only under `/history/{revision}`.",
     params(("organization" = String, Path), ("cluster" = String, Path),
-        ("point" = String, Path, description = "`latest`, a revision, or an RFC 3339 time")),
+        ("point" = String, Path, description = "`latest`, a revision, an RFC 3339 time, or `before:REVISION`")),
     responses((status = 200, body = RestorePoint),
         (status = 409, description = "The backup does not contain this point, or cannot be read.")))]
 pub(super) async fn point(
@@ -131,11 +131,12 @@ pub(super) async fn verify_sample(state: State<Arc<LifecycleState>>) -> ApiResul
 async fn verify(
     state: &LifecycleState,
     cluster: &Cluster,
-    point: RestoreTarget,
+    point: RequestedPoint,
     must_fit: bool,
     stand_in: backup::StandIn,
 ) -> ApiResult<BackupPoint> {
     require_ready(cluster)?;
+    let point = backup::resolve_point(state, cluster, point).await?;
     let response = backup::call_any_cell(state, cluster, stand_in, |mut cell| async move {
         let request = VerifyRestorePointRequest {
             cluster_id: cluster.id.to_string(),

@@ -95,7 +95,7 @@ async fn fork_for_rehearsal(
     let request = CreateFork {
         source: cluster.id.to_string(),
         name,
-        point: RestoreTarget::Latest,
+        point: RestoreTarget::Latest.into(),
         replicas: Some(1),
         replace_lost_volumes: false,
     };

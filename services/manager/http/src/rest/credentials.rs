@@ -83,6 +83,7 @@ pub(super) async fn kubeconfig(
 
     let key = state.kubeconfig_keys.take(ctx.organization.id, ctx.role).await?;
     let expires_at = saturating_add(state.now(), Duration::from_secs(u64::from(seconds))).min(deadline);
+    super::access_entries::record_start(&state, &ctx).await;
     let groups = kubernetes_groups(&state, &ctx.caller, ctx.role, ctx.cluster.id).await?;
     let issued_at = record_credential(&state, &ctx, expires_at).await?;
 
@@ -133,6 +134,7 @@ pub(super) async fn issue_access_token(
     let now = state.now();
     let expires_at = saturating_add(now, TOKEN_LIFETIME).min(deadline);
     let session_ends_at = saturating_add(now, TOKEN_SESSION_LIFETIME).min(deadline);
+    super::access_entries::record_start(state, ctx).await;
     let groups = kubernetes_groups(state, &ctx.caller, ctx.role, ctx.cluster.id).await?;
     let issued_at = record_credential(state, ctx, saturating_add(session_ends_at, CLOCK_SKEW_MARGIN)).await?;
 
@@ -277,6 +279,7 @@ pub(super) async fn create(
         saturating_add(state.now(), Duration::from_secs(u64::from(seconds)) + CLOCK_SKEW_MARGIN);
     let issued_at = record_credential(&state, &ctx, revocable_until).await?;
 
+    super::access_entries::record_start(&state, &ctx).await;
     let groups = kubernetes_groups(&state, &ctx.caller, ctx.role, ctx.cluster.id).await?;
     let cluster = ctx.cluster;
     let request = CreateJoinTokenRequest {

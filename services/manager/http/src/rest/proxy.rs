@@ -8,7 +8,7 @@ use axum::extract::{Request, State};
 use axum::http::{StatusCode, Uri, Version};
 use axum::response::Response;
 use base_clock::Timestamp;
-use fleet_model::{Cluster, ClusterState, Role};
+use fleet_model::{ClusterState, Role};
 use fleet_rpc::IssueTokenRequest;
 use futures::StreamExt;
 use futures::future::Either;
@@ -63,7 +63,7 @@ pub(super) async fn forward(
         let issued = Box::pin(issue_access_token(&state, &ctx)).await?;
         (issued.token, issued.ca_pem)
     } else {
-        let cluster_token = get_or_issue_token(&state, &ctx.cluster, cluster_user.clone()).await?;
+        let cluster_token = get_or_issue_token(&state, &ctx, cluster_user.clone()).await?;
         if !request.method().is_safe() || grant_expiry.is_some() {
             // The request may create a certificate, which is valid for as long as the token. An operator's watch must
             // end when the grant is revoked.
@@ -144,9 +144,10 @@ pub(super) async fn forward(
 /// Returns a cluster token for `cluster_user`, from the cache or newly issued by a cell.
 async fn get_or_issue_token(
     state: &HttpState,
-    cluster: &Cluster,
+    ctx: &ClusterContext,
     cluster_user: ClusterUser,
 ) -> ApiResult<ClusterToken> {
+    let cluster = &ctx.cluster;
     if cluster.state == ClusterState::Deleting {
         return Err(ApiError::Unavailable("the cluster is being deleted".to_owned()));
     }
@@ -157,6 +158,8 @@ async fn get_or_issue_token(
 
     // Kubernetes clients retry after 503, but not after 409.
     require_ready(cluster).map_err(|error| ApiError::Unavailable(error.response_parts().2))?;
+    Box::pin(super::access_entries::record_start(state, ctx)).await;
+
     let remaining_seconds = cluster_user.grant_expiry.map_or(u32::MAX, |end| seconds_until(state.now(), end));
     let request = IssueTokenRequest {
         cluster_id: cluster.id.to_string(),

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::{Query, State};
 use axum::http::Uri;
-use fleet_model::backup::{PreviewAction, RestorePreview, RestorePreviewQuery, RestoreTarget};
+use fleet_model::backup::{PreviewAction, RequestedPoint, RestorePreview, RestorePreviewQuery};
 use manager_core::problem::ApiError;
 use manager_lifecycle::{LifecycleState, backup, isolation};
 use serde::Deserialize;
@@ -20,9 +20,9 @@ use super::credentials::require_ready;
 #[derive(Debug, Deserialize, utoipa::IntoParams)]
 #[into_params(parameter_in = Query)]
 pub(super) struct RestoreParams {
-    /// The state to restore: `latest`, a revision, or an RFC 3339 time.
+    /// The state to restore: `latest`, a revision, an RFC 3339 time, or `before:REVISION`.
     #[param(value_type = String, example = "latest")]
-    point: RestoreTarget,
+    point: RequestedPoint,
     /// As in the restore.
     with_rbac: Option<bool>,
     /// As in the restore.
@@ -47,9 +47,9 @@ pub(super) struct UndeleteParams {
 #[derive(Debug, Deserialize, utoipa::IntoParams)]
 #[into_params(parameter_in = Query)]
 pub(super) struct ForkParams {
-    /// The state to copy: `latest` (the default), a revision, or an RFC 3339 time.
+    /// The state to copy: `latest` (the default), a revision, an RFC 3339 time, or `before:REVISION`.
     #[param(value_type = Option<String>, example = "latest")]
-    point: Option<RestoreTarget>,
+    point: Option<RequestedPoint>,
     /// As in the fork.
     replace_lost_volumes: Option<bool>,
 }
@@ -65,6 +65,7 @@ pub(super) async fn restore(
     uri: Uri,
 ) -> ApiResult<Json<RestorePreview>> {
     let RestoreParams { point, with_rbac, replace_lost_volumes } = parse_query(&uri)?;
+    let point = backup::resolve_point(&state, &ctx.cluster, point).await?;
     let action = PreviewAction::Restore { point, with_rbac: with_rbac.unwrap_or_default() };
     preview(&state, &ctx, action, replace_lost_volumes).await
 }
@@ -97,8 +98,8 @@ pub(super) async fn fork(
     super::hibernation::check_not_hibernated_by_operator(&state, &ctx.caller, ctx.cluster.id).await?;
     isolation::check_not_quarantined(&ctx.cluster, "be forked")?;
 
-    let action =
-        PreviewAction::Fork { point: point.unwrap_or_default(), may_raise_quota: ctx.caller.is_operator() };
+    let point = backup::resolve_point(&state, &ctx.cluster, point.unwrap_or_default()).await?;
+    let action = PreviewAction::Fork { point, may_raise_quota: ctx.caller.is_operator() };
     preview(&state, &ctx, action, replace_lost_volumes).await
 }
 

@@ -13,7 +13,7 @@ use fleet_model::{Operation, OperationKind};
 use manager_core::CoreState;
 use manager_core::problem::ApiError;
 use manager_lifecycle::restore::RestoreWorkflow;
-use manager_lifecycle::{LifecycleState, workflows};
+use manager_lifecycle::{LifecycleState, backup, workflows};
 use tokio::time::Instant;
 
 use super::ApiResult;
@@ -41,6 +41,7 @@ pub(super) async fn restore(
     JsonBody(request): JsonBody<RestoreCluster>,
 ) -> ApiResult<Response> {
     let RestoreCluster { point, with_rbac, replace_lost_volumes } = request;
+    let point = backup::resolve_point(&state, &ctx.cluster, point).await?;
     let workflow = RestoreWorkflow { point, with_rbac, replace_lost_volumes, ..RestoreWorkflow::default() };
     start(&state, &ctx, new_id, &workflow).await
 }

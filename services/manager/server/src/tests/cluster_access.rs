@@ -15,6 +15,7 @@ use super::{Harness, TestCredentials};
 
 scenarios!(
     an_entry_limits_a_developer,
+    a_guest_has_only_what_is_shared,
     simultaneous_changes_are_all_stored,
     the_operator_needs_a_grant,
     the_operator_gives_access_only_with_a_grant,
@@ -24,6 +25,46 @@ scenarios!(
 
 const RED: &str = "/api/v1/organizations/red";
 const SHOP: &str = "/api/v1/organizations/red/clusters/shop";
+
+async fn a_guest_has_only_what_is_shared(harness: &Harness) {
+    let red = harness.organization("red").await;
+    let id = harness.cluster(red.id, "shop").await;
+    harness.cluster(red.id, "other").await;
+    let admin = harness.member("red", "ann@red.example", "admin").await;
+    let guest = harness.member("red", "eve@red.example", "guest").await;
+    let state = &harness.manager.state;
+    let clusters = format!("{RED}/clusters");
+    let listed = async || harness.send(&guest, "GET", &clusters, None).await.body["items"].take();
+
+    // Both clusters are open to all developers and viewers.
+    assert_eq!(listed().await, json!([]));
+    harness.send(&guest, "POST", &format!("{SHOP}/token"), None).await.expect_status(403);
+
+    let entry = json!({"name": "eve", "principal": "eve@red.example", "policy": "admin"});
+    harness.send(&admin, "POST", &format!("{SHOP}/access-entries"), Some(entry)).await.expect_status(202);
+    let items = listed().await;
+    assert_eq!((&items[0]["name"], &items[1]), (&json!("shop"), &json!(null)));
+    let directives = state.db.cluster_row(id).await.unwrap().unwrap().directives;
+    assert_eq!(directives.access_starts.of("eve@red.example").len(), 1);
+
+    harness.send(&guest, "POST", &format!("{SHOP}/token"), None).await.expect_status(503);
+    for (method, path, body) in [
+        ("POST", clusters.clone(), Some(json!({"name": "mine"}))),
+        ("POST", format!("{RED}/forks"), Some(json!({"source": "shop", "name": "copy"}))),
+        ("POST", format!("{SHOP}/nodepools"), None),
+        ("POST", format!("{SHOP}/undelete"), None),
+        ("DELETE", SHOP.to_owned(), None),
+    ] {
+        assert_eq!(harness.send(&guest, method, &path, body).await.status, 403, "{method} {path}");
+    }
+
+    // A viewer may not write, so this change must end the guest's credentials.
+    let member = format!("{RED}/members/{}", harness.user_id("eve@red.example").await);
+    harness.send(&admin, "PATCH", &member, Some(json!({"role": "viewer"}))).await;
+    let row = state.db.cluster_row(id).await.unwrap().unwrap();
+    let (_, assignment) = prepare_assignment(state, &row).await.unwrap();
+    assert!(assignment.revocations.iter().any(|revocation| revocation.user == "eve@red.example"));
+}
 
 async fn an_entry_limits_a_developer(harness: &Harness) {
     let red = harness.organization("red").await;

@@ -25,6 +25,24 @@ pub(crate) const ROLE_GROUPS: [&str; 6] =
 static FULL_AUTHORITY: LazyLock<Arc<[PolicyRule]>> =
     LazyLock::new(|| Arc::from(PolicyRule::full_authority()));
 
+/// The URL that a user needs to read the history since their access began. It is also one of the history's endpoints.
+pub const UNDO_PATH: &str = "/history/undo";
+
+static SHARED_HISTORY: LazyLock<Arc<[PolicyRule]>> = LazyLock::new(|| {
+    let non_resource_urls = vec![UNDO_PATH.to_owned()];
+    Arc::from([PolicyRule { verbs: vec!["get".to_owned()], non_resource_urls, ..PolicyRule::default() }])
+});
+
+/// Allows `kubectl top pods`. Elsewhere, the installation of metrics-server adds this to the role `view`.
+static POD_METRICS: LazyLock<Arc<[PolicyRule]>> = LazyLock::new(|| {
+    Arc::from([PolicyRule {
+        verbs: vec!["get".to_owned(), "list".to_owned()],
+        api_groups: vec!["metrics.k8s.io".to_owned()],
+        resources: vec!["pods".to_owned()],
+        ..PolicyRule::default()
+    }])
+});
+
 /// Binds a ClusterRole to a user or a group. A user whom entries name does not get the entries of groups.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClusterAccessEntry {
@@ -138,8 +156,10 @@ impl RbacAuthorizer {
 
         let mut is_admin = false;
         let mut is_cluster_wide = false;
+        let mut has_namespaces = false;
         for (role, namespaces) in granted_roles(&entries, user) {
             is_cluster_wide |= namespaces.is_empty();
+            has_namespaces |= !namespaces.is_empty();
             if namespaces.is_empty() && role == "admin" {
                 is_admin = true;
                 rules.push(Arc::clone(&FULL_AUTHORITY));
@@ -147,7 +167,11 @@ impl RbacAuthorizer {
                 rules.extend(cluster_role(role).into_iter().chain(cluster_role(VIEWERS)));
             } else if namespaces.iter().any(|name| name == namespace) {
                 rules.extend(cluster_role(role));
+                rules.push(Arc::clone(&POD_METRICS));
             }
+        }
+        if !is_admin && (has_namespaces || entries.iter().any(|entry| entry.names(&user.name))) {
+            rules.push(Arc::clone(&SHARED_HISTORY));
         }
 
         // Withdraw the groups whose bindings would grant more than the access entries do.

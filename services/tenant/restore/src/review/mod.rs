@@ -4,6 +4,8 @@
 //! each difference that the user would otherwise not expect. A preview is the same plan without its writes.
 
 mod credentials;
+mod deletions;
+mod safeguards;
 mod services;
 #[cfg(test)]
 mod tests;
@@ -51,6 +53,8 @@ impl Review<'_> {
         self.check_credentials();
         self.check_services();
         self.check_work();
+        self.check_deletions();
+        self.check_safeguards();
 
         let mut plan = difference(&self.desired);
         plan.keep_together(&self.bindings());

@@ -220,13 +220,14 @@ fn a_lost_volume_is_reported_and_replaced_only_with_consent() {
 fn a_claim_that_was_created_again_keeps_its_volume_and_gets_the_restored_owner() {
     let owners = |location| owned_by(location)["metadata"]["ownerReferences"].clone();
     let past_claim = with(&claim(), &[("metadata.ownerReferences", owners("statefulsets a/old"))]);
-    let past = cluster(&[(CLAIM, past_claim), (VOLUME, cloud_volume())]);
+    let owner = ("statefulsets a/old", json!({}));
+    let past = cluster(&[(CLAIM, past_claim), (VOLUME, cloud_volume()), owner.clone()]);
     let changes = [
         ("metadata.uid", json!(uid("later"))),
         ("metadata.ownerReferences", owners("statefulsets a/new")),
         ("spec.volumeName", json!("w")),
     ];
-    let current = cluster(&[(CLAIM, with(&claim(), &changes)), ("persistentvolumes w", json!({}))]);
+    let current = cluster(&[(CLAIM, with(&claim(), &changes)), ("persistentvolumes w", json!({})), owner]);
 
     for replace in [false, true] {
         let (plan, after) = run(Restore, &current, &past, replace);
@@ -563,4 +564,86 @@ fn a_warning_counts_all_objects_but_has_a_limited_size() {
     let [warning] = &plan.warnings[..] else { panic!("{:?}", plan.warnings) };
     assert_eq!((warning.count, warning.objects.len(), warning.reason.category()), (500, 20, "work"));
     assert!(warnings(&plan).len() < 10_000);
+}
+
+#[test]
+fn a_state_inside_a_deletion_is_reported() {
+    let deleting = || json!({"metadata": {"deletionTimestamp": "1970-01-01T00:00:01Z"}});
+    let replaced =
+        with(&owned_by("namespaces a"), &[("metadata.deletionTimestamp", json!("1970-01-01T00:00:01Z"))]);
+    for (location, past, expected) in [
+        ("namespaces b", deleting(), "DeletionInProgress: namespaces b"),
+        ("example.com/things a/x", deleting(), "DeletionInProgress: things a/x"),
+        (
+            "replicasets a/x",
+            owned_by("deployments a/web"),
+            "DeletionInProgress: replicasets a/x (with Owner web)",
+        ),
+        ("replicasets a/x", owned_by("namespaces a"), ""),
+        ("pods a/x", replaced, ""),
+        ("nodes x", deleting(), ""),
+    ] {
+        for action in [Restore, Fork] {
+            let (plan, _) = run(action, &cluster(&[]), &cluster(&[(location, past.clone())]), false);
+            assert_eq!(warnings(&plan), expected, "{action:?} {location}");
+        }
+    }
+}
+
+#[test]
+fn changes_to_policies_are_reported() {
+    let level = |level: &str| json!({"metadata": {"labels": {"pod-security.kubernetes.io/enforce": level}}});
+    let rules = |number: u8| json!({"spec": number});
+    const POLICY: &str = "networkpolicies a/x";
+    for (past, current, expected) in [
+        (
+            vec![("namespaces b", json!({}))],
+            vec![("namespaces b", level("restricted"))],
+            "PodSecurityReverted: namespaces b (enforce=restricted to no labels)",
+        ),
+        (vec![("namespaces b", level("baseline"))], vec![], ""),
+        (vec![], vec![(POLICY, rules(1))], "PolicyDeleted: networkpolicies a/x"),
+        (vec![(POLICY, rules(1))], vec![(POLICY, rules(2))], "PolicyReverted: networkpolicies a/x"),
+        (vec![(POLICY, rules(1))], vec![], "PolicyRecreated: networkpolicies a/x"),
+        (
+            vec![("resourcequotas a/x", json!({"status": 1}))],
+            vec![("resourcequotas a/x", json!({"status": 2}))],
+            "",
+        ),
+        (vec![], vec![("namespaces b", json!({})), ("networkpolicies b/x", rules(1))], ""),
+        (
+            vec![("mutatingwebhookconfigurations x", json!({"webhooks": []}))],
+            vec![
+                ("mutatingwebhookconfigurations x", json!({"webhooks": [1]})),
+                ("validatingadmissionpolicies x", rules(1)),
+            ],
+            "PolicyDeleted: validatingadmissionpolicies x; PolicyReverted: mutatingwebhookconfigurations x",
+        ),
+    ] {
+        assert_eq!(warnings(&run(Restore, &cluster(&current), &cluster(&past), false).0), expected);
+    }
+}
+
+#[test]
+fn a_pod_that_admission_would_reject_is_reported() {
+    const ENFORCE: &str = "pod-security.kubernetes.io/enforce";
+    const REPORTED: &str = "PodSecurityViolated: pods b/x (baseline:latest forbids: privileged)";
+    let pod = json!({"spec": {"containers": [{"name": "c", "securityContext": {"privileged": true}}]}});
+    let past = cluster(&[("namespaces b", json!({})), ("pods b/x", pod)]);
+    let defaults = tenant_admission::AdmissionSettings {
+        pod_security_labels: [(ENFORCE.to_owned(), "baseline".to_owned())].into(),
+        ..Default::default()
+    };
+
+    for (labels, settings, expected) in [
+        (json!({}), None, ""),
+        (json!({ENFORCE: "baseline"}), None, REPORTED),
+        (json!({}), Some(&defaults), REPORTED),
+        (json!({ENFORCE: "privileged"}), Some(&defaults), ""),
+    ] {
+        let current = cluster(&[("namespaces b", json!({"metadata": {"labels": labels}}))]);
+        let mut plan = undelete(&current, &past, &key("pods b/x"), RestoreOptions::default(), NOW).unwrap();
+        plan.check_pod_security(&current, settings);
+        assert_eq!(warnings(&plan), expected);
+    }
 }

@@ -121,7 +121,7 @@ function OpenCluster({ org, cluster }: { org: string; cluster: Cluster }) {
   const needsRules = usesKubernetes && isServing && rights.can("proxy") && !isAdmin && !isLoading;
   const rules = useRules(kube.at(), selectedNamespace(namespace, ownNamespaces ?? []), needsRules);
   const hasAllRights = isAdmin && rights.can("proxy");
-  const mayReadHistory = hasAllRights || rules.allowsUrl("/history/changes");
+  const mayReadHistory = hasAllRights || rules.allowsUrl("/history/changes") || rules.allowsUrl("/history/undo");
   const context = useMemo(
     () => ({ org, cluster, ownNamespaces: ownNamespaces ?? [], mayReadHistory }),
     [org, cluster, ownNamespaces, mayReadHistory],

@@ -3,6 +3,7 @@
 import { useState } from "react";
 import { useKube } from "../../kube/hooks";
 import type { AnyObject } from "../../kube/types";
+import { useRights } from "../../rights";
 import { Button, Card, Empty, Form, TextField } from "../../ui/basics";
 import { Checkbox, SelectField } from "../../ui/controls";
 import { ObjectDiff } from "../../ui/lazy";
@@ -81,14 +82,15 @@ function Compare({ id, changes }: { id: ObjectId; changes: readonly Change[] }) 
 
 /** Selects the present, the state after a change, or a time. */
 function Moment({ label, changes, initial }: { label: string; changes: readonly Change[]; initial: string }) {
-  const [value, setValue] = useState(initial);
+  const mayResolveTime = useRights().can("get_restore_point");
+  const [value, setValue] = useState(initial === "time" && !mayResolveTime ? "now" : initial);
   const options = [
     { value: "now", text: "Now" },
     ...changes.map(({ revision, time, type }) => ({
       value: String(revision),
       text: `${formatTime(time, "seconds")}, ${type} (revision ${revision})`,
     })),
-    { value: "time", text: "Another time" },
+    ...(mayResolveTime ? [{ value: "time", text: "Another time" }] : []),
   ];
   return (
     <>

@@ -46,7 +46,7 @@ export function PreviewWarnings({ of }: { of: PreviewOutcome }) {
         {of.rbac_withheld > 0 && ` Roles and bindings that differ and stay unchanged: ${of.rbac_withheld}.`}
       </p>
       {of.warnings.map(({ category, reason, message, count, objects }) => (
-        <Note key={reason} tone={category === "data" ? "bad" : "busy"}>
+        <Note key={reason} tone={category === "data" || category === "security" ? "bad" : "busy"}>
           {message}
           {count > 0 && (
             <ul className="affected">
@@ -69,7 +69,7 @@ export function PreviewWarnings({ of }: { of: PreviewOutcome }) {
   );
 }
 
-/** `point` is a revision, a time or `latest`. `text` names it for the user. */
+/** `point` is a revision, a time, `before:REVISION` or `latest`. `text` names it for the user. */
 export type Moment = { point: string; text: string };
 
 type RestoreProps = { moment: Moment; onDone: (restored: RestoreResult) => void };

@@ -4,7 +4,8 @@ import { useQuery } from "@tanstack/react-query";
 import { Link } from "@tanstack/react-router";
 import { type ReactNode, useEffect, useState } from "react";
 import * as calls from "../../api/calls";
-import type { RestoreResult } from "../../api/types";
+import { request } from "../../api/http";
+import type { RestorePoint, RestoreResult } from "../../api/types";
 import { useDiscovery, useKube } from "../../kube/hooks";
 import { useRights } from "../../rights";
 import { Badge, Button, Empty } from "../../ui/basics";
@@ -13,6 +14,7 @@ import { Loaded } from "../../ui/layout";
 import { ObjectDiff } from "../../ui/lazy";
 import { showToast } from "../../ui/overlays";
 import { counted, formatTime } from "../../ui/units";
+import { useCluster } from "../cluster/context";
 import { useLinks } from "../cluster/links";
 import { byDay, type Change, describeUser, TOKEN_PREFIX } from "./changes";
 import { MAX_PAGES, readObject, type useChanges, useFollowing } from "./past";
@@ -111,7 +113,7 @@ type EntryProps = {
 const ACTIONS = { created: "creation", updated: "update", deleted: "deletion" };
 
 const momentBefore = ({ revision, type, name }: Change, kind: string) => ({
-  point: String(revision - 1),
+  point: `before:${revision}`,
   text: `before the ${ACTIONS[type]} of ${kind} ${name}`,
 });
 
@@ -163,7 +165,9 @@ function UserName({ user }: { user: string }) {
 function Details({ change, kind, offersRestore }: { change: Change; kind: string; offersRestore: boolean }) {
   const kube = useKube();
   const links = useLinks();
-  const mayRestore = useRights().can("restore_cluster") && !kube.revision;
+  const { org, cluster } = useCluster();
+  const { can } = useRights();
+  const mayRestore = can("restore_cluster") && !kube.revision;
   const { revision, type, resource, name } = change;
   const versions = useQuery({
     queryKey: ["change", kube.proxy, change.time, revision],
@@ -177,6 +181,14 @@ function Details({ change, kind, offersRestore }: { change: Change; kind: string
   });
   const existedAt = String(type === "deleted" ? revision - 1 : revision);
   const moment = momentBefore(change, kind);
+  // A deletion begins before its object disappears, and only the server knows when.
+  const start = useQuery({
+    queryKey: ["before", cluster.id, change.time, revision],
+    queryFn: () => request<RestorePoint>(`${calls.cluster(org, cluster.id)}/restore-points/${moment.point}`),
+    enabled: type === "deleted" && can("get_restore_point") && versions.isSuccess,
+    staleTime: Number.POSITIVE_INFINITY,
+  });
+  const revisionBefore = start.data?.revision ?? revision - 1;
   const announce = ({ written, deleted }: RestoreResult) =>
     showToast("Cluster restored", `${counted(written, "object")} written, and ${deleted} deleted.`);
   return (
@@ -186,14 +198,14 @@ function Details({ change, kind, offersRestore }: { change: Change; kind: string
           <>
             <ObjectDiff label={`Changes of ${name} in revision ${revision}`} before={before} after={after} />
             <div className="toolbar">
-              {!kube.revision && <Undo change={change} title={`${kind} ${name}`} before={before} after={after} />}
+              {!kube.revision && <Undo change={change} title={`${kind} ${name}`} before={before} />}
               <Link
                 className="button"
                 {...links.object(resource, { namespace: change.namespace ?? undefined, name }, { at: existedAt })}
               >
                 Open as it was
               </Link>
-              <Link className="button" {...links.tab("types", { at: String(revision - 1) })}>
+              <Link className="button" {...links.tab("types", { at: String(revisionBefore) })}>
                 Browse the cluster before this change
               </Link>
               {mayRestore && offersRestore && (

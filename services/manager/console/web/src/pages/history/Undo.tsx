@@ -12,13 +12,14 @@ import { Button, Note } from "../../ui/basics";
 import { Loaded } from "../../ui/layout";
 import { ObjectDiff } from "../../ui/lazy";
 import { FormDialog, showToast } from "../../ui/overlays";
+import { capitalized } from "../../ui/units";
 import { useCluster } from "../cluster/context";
 import { type PreviewOutcome, PreviewWarnings, previewOrError, volumeConsent } from "./Restore";
-import { type Change, type ChangePage, reversePatch } from "./changes";
+import type { Change, ChangePage, UndoRequest } from "./changes";
 import { findResource, readObject, refreshChanges } from "./past";
 
-/** `before` and `after` are the object on both sides of the change. */
-type Props = { change: Change; title: string; before: AnyObject | undefined; after: AnyObject | undefined };
+/** `before` is the object before the change. */
+type Props = { change: Change; title: string; before: AnyObject | undefined };
 
 /** Without `run`, `text` says why the change cannot be undone. */
 type UndoPlan = {
@@ -29,16 +30,37 @@ type UndoPlan = {
   run?: (form: FormData) => Promise<unknown>;
 };
 
+/** The ordinary request that reverses each type of change. */
+const REVERSALS = {
+  created: {
+    verb: "delete",
+    method: "DELETE",
+    text: "This deletes the object, and the objects that it contains or owns.",
+  },
+  updated: {
+    verb: "patch",
+    method: "PATCH",
+    text: "This reverses the change in the present object. Later changes stay, except those to the same field or list.",
+  },
+  deleted: {
+    verb: "create",
+    method: "POST",
+    text: "This creates the object again under your name, as a new object. A Job or a pod runs again.",
+  },
+} as const;
+
 async function planUndo(
   kube: KubeCluster,
-  { change, before, after }: Props,
+  { change, before }: Props,
   org: string,
   cluster: string,
+  mayUndelete: boolean,
 ): Promise<UndoPlan> {
   const [resource, present] = [await findResource(kube, change.resource), await readObject(kube, change)];
   if (!resource) return { text: "Its type no longer exists. Undo the deletion of its CustomResourceDefinition first." };
-  if (change.type === "deleted") {
-    if (present) return { text: "An object with this name exists now, so there is no deletion to undo." };
+  if (change.type === "deleted" && present)
+    return { text: "An object with this name exists now, so there is no deletion to undo." };
+  if (change.type === "deleted" && mayUndelete) {
     // The server restores the object's last version, which must be the one in the preview.
     const query = {
       resource: change.resource,
@@ -64,23 +86,21 @@ async function planUndo(
       run: (form) => calls.undelete(org, cluster, { ...target, ...volumeConsent(form) }),
     };
   }
-  if (!present || !after || present.metadata.uid !== after.metadata.uid)
-    return { text: "The object was deleted since, so this change no longer has an effect." };
-  const path = resourcePath(resource, change.namespace ?? undefined, change.name);
-  if (change.type === "created") {
-    const body = { preconditions: { uid: present.metadata.uid }, propagationPolicy: "Background" };
-    return {
-      text: "This deletes the object, and the objects that it contains or owns.",
-      present,
-      run: () => kube.request(path, { method: "DELETE", body }),
-    };
+
+  let request: UndoRequest;
+  try {
+    request = await kube.request<UndoRequest>("/history/undo", { query: { revision: String(change.revision) } });
+  } catch (thrown) {
+    if (thrown instanceof ApiError && thrown.status === 409) return { text: `${capitalized(thrown.detail)}.` };
+    throw thrown;
   }
-  const body = before && reversePatch(before, after, present);
-  if (!body) return { text: "This change affected only fields that the cluster maintains, such as the status." };
-  const result = await kube.request(path, { method: "PATCH", body, query: { dryRun: "All" } });
-  const text =
-    "This reverses the change in the present object. Later changes stay, except those to the same field or list.";
-  return { text, present, result, run: () => kube.request(path, { method: "PATCH", body }) };
+
+  const { body, ...type } = request;
+  const name = change.type === "deleted" ? undefined : change.name;
+  const path = resourcePath({ ...type, namespaced: resource.namespaced }, change.namespace ?? undefined, name);
+  const { method, text } = REVERSALS[change.type];
+  const result = method === "DELETE" ? undefined : await kube.request(path, { method, body, query: { dryRun: "All" } });
+  return { text, present, result, run: () => kube.request(path, { method, body }) };
 }
 
 export function Undo(props: Props) {
@@ -90,9 +110,8 @@ export function Undo(props: Props) {
   const mayUndelete = useRights().can("undelete");
   const resource = useDiscovery().data?.find((one) => one.id === change.resource);
   const allowed =
-    change.type === "deleted"
-      ? mayUndelete
-      : resource && can(change.type === "created" ? "delete" : "patch", resource.group, resource.plural);
+    (change.type === "deleted" && mayUndelete) ||
+    (resource && can(REVERSALS[change.type].verb, resource.group, resource.plural));
   if (!allowed) return null;
   const queryKey = ["undo", kube.proxy, change.revision];
   const apply = async (form: FormData) => {
@@ -123,9 +142,10 @@ export function Undo(props: Props) {
 
 function Preview({ queryKey, ...props }: Props & { queryKey: readonly unknown[] }) {
   const [kube, { org, cluster }] = [useKube(), useCluster()];
+  const mayUndelete = useRights().can("undelete");
   const plan = useQuery({
     queryKey,
-    queryFn: () => planUndo(kube, props, org, cluster.id),
+    queryFn: () => planUndo(kube, props, org, cluster.id, mayUndelete),
     gcTime: 0,
     staleTime: 0,
     retry: false,

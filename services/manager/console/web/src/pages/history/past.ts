@@ -5,9 +5,10 @@ import { useEffect } from "react";
 import { ApiError, request } from "../../api/http";
 import type { RestorePoint } from "../../api/types";
 import { discoveryQuery, type KubeCluster, useKube } from "../../kube/hooks";
-import { type ApiResource, resourcePath } from "../../kube/resources";
+import { type ApiResource, resourcePath, segment } from "../../kube/resources";
 import type { AnyObject } from "../../kube/types";
 import { queryClient } from "../../router";
+import { useCluster } from "../cluster/context";
 import type { ChangePage, ObjectId } from "./changes";
 import { follow } from "./follow";
 
@@ -36,20 +37,22 @@ export function useChanges(filter: Record<string, string | undefined>, version?:
 /** Calls `reload` when the cluster has changed, for as long as `enabled` is true. */
 export function useFollowing(reload: () => Promise<unknown>, enabled: boolean): void {
   const kube = useKube();
+  const [namespace] = useCluster().ownNamespaces;
   useEffect(() => {
     if (!enabled) return;
     const controller = new AbortController();
     // Every list has the revision of the whole cluster.
+    const path = namespace ? `/api/v1/namespaces/${segment(namespace)}/configmaps` : "/api/v1/namespaces";
     const revision = async () => {
       const list = await kube
         .at()
-        .request("/api/v1/namespaces", { query: { limit: "1" } })
+        .request(path, { query: { limit: "1" } })
         .catch(() => undefined);
       return list?.metadata.resourceVersion;
     };
     void follow({ revision, reload, isHidden: () => document.hidden }, controller.signal);
     return () => controller.abort();
-  }, [kube, reload, enabled]);
+  }, [kube, namespace, reload, enabled]);
 }
 
 export const refreshChanges = () => queryClient.invalidateQueries({ queryKey: ["changes"] });
@@ -60,7 +63,7 @@ function explain(thrown: unknown): never {
     throw new ApiError(
       403,
       "Not allowed",
-      `History needs admin access to the cluster, or a ClusterRole that allows the URL /history/*. ${thrown.detail}`,
+      `You see the history of what is shared with you, since it was shared. More needs admin access to the cluster. ${thrown.detail}`,
     );
   if (thrown.status === 410)
     throw new ApiError(

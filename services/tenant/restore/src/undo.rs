@@ -1,0 +1,332 @@
+//! Plans the Kubernetes request that reverses one change. Start at [`plan_undo`].
+//!
+//! The user sends that request, so it passes authorization and admission like any other. An undelete, in contrast,
+//! writes to the store, keeps UIDs and brings back dependents, and is only for the cluster's admins.
+
+use std::collections::HashSet;
+
+use api_machinery::{Document, ObjectStamp};
+use base_fair_cpu::pace;
+use jiff::Timestamp;
+use serde_json::{Map, Value, json};
+use store_mvcc::{EntryMap, StoreKey, StoredValue};
+
+use crate::{allocations, new_entry, parse_document, rules};
+
+/// The Deployment controller writes this after each rollout.
+pub const ROLLOUT_ANNOTATION: &str = "deployment.kubernetes.io/revision";
+/// The API server derives these labels of a Job from its UID.
+const JOB_UID_LABELS: [&str; 2] = ["controller-uid", "batch.kubernetes.io/controller-uid"];
+
+/// The reason why a change cannot be undone.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum UndoError {
+    #[error("the object was deleted since, so this change no longer has an effect")]
+    DeletedSince,
+    #[error("an object with this name exists now, so there is no deletion to undo")]
+    Exists,
+    #[error("this change affected only fields that the cluster maintains, such as the status")]
+    NoEditableChange,
+    #[error("the object was stored in another API version before this change")]
+    OtherVersion,
+    #[error("tokens, nodes and objects that a controller recreates stay deleted")]
+    NotRestorable,
+    #[error("the object was deleted with its controller, {0}; undo that deletion instead")]
+    ControllerMissing(String),
+    #[error("this object would come back without its contents; ask an admin of the cluster to undelete it")]
+    NeedsUndelete,
+}
+
+/// The request that reverses a change.
+#[derive(Debug, PartialEq, Eq)]
+pub struct UndoPlan {
+    /// The API version of `body`.
+    pub api_version: String,
+    /// The options of a DELETE for a creation, a JSON merge patch for an update, and an object without its kind for a
+    /// deletion. The first two fail if the object has been replaced, and the patch also if it has changed.
+    pub body: Value,
+}
+
+/// Plans the reversal of the change of `key` from `before` to `after`, where `None` is a missing object.
+///
+/// # Errors
+/// See [`UndoError`].
+pub fn plan_undo(
+    current: &EntryMap,
+    key: &StoreKey,
+    before: Option<StoredValue>,
+    after: Option<StoredValue>,
+) -> Result<UndoPlan, UndoError> {
+    let parse = |value: StoredValue| parse_document(&new_entry(key.clone(), value));
+    let Some(after) = after.and_then(parse) else {
+        return plan_creation(current, key, before.ok_or(UndoError::NotRestorable)?);
+    };
+
+    let present = current.get(key).and_then(|entry| parse_document(entry));
+    let present = present.filter(|present| present.uid() == after.uid()).ok_or(UndoError::DeletedSince)?;
+    let body = match before.and_then(parse) {
+        None => json!({"preconditions": {"uid": after.uid()}, "propagationPolicy": "Background"}),
+        Some(before) if before.api_version() != after.api_version() => return Err(UndoError::OtherVersion),
+        Some(before) => reverse_patch(&before, &after, present).ok_or(UndoError::NoEditableChange)?,
+    };
+    Ok(UndoPlan { api_version: after.api_version().to_owned(), body })
+}
+
+/// Returns a deleted object without the fields that the cluster has filled in, and would reject or misread.
+fn plan_creation(current: &EntryMap, key: &StoreKey, last: StoredValue) -> Result<UndoPlan, UndoError> {
+    if current.contains_key(key) {
+        return Err(UndoError::Exists);
+    }
+
+    let last = new_entry(key.clone(), last);
+    let past = parse_document(&last).ok_or(UndoError::NotRestorable)?;
+    let mut object = Document::from_value(editable(&past)).unwrap_or_default();
+    object.remove("metadata.finalizers");
+    object.set("metadata.name", past.name());
+    if !past.namespace().is_empty() {
+        object.set("metadata.namespace", past.namespace());
+    }
+
+    match (&*key.collection, rules::classify(&last)) {
+        ("namespaces" | "customresourcedefinitions", _) => return Err(UndoError::NeedsUndelete),
+        ("persistentvolumeclaims", _) if object.get("spec.volumeName").is_some() => {
+            return Err(UndoError::NeedsUndelete);
+        }
+        (
+            _,
+            rules::RestoreClass::KeepCurrent | rules::RestoreClass::Token | rules::RestoreClass::Allocation,
+        ) => {
+            return Err(UndoError::NotRestorable);
+        }
+        ("pods", _) if rules::is_controlled(&last) => return Err(UndoError::NotRestorable),
+        ("pods", _) => {
+            object.remove("spec.nodeName");
+            object.remove("spec.ephemeralContainers");
+        }
+        ("jobs", _) if object.get("spec.manualSelector") != Some(&Value::Bool(true)) => {
+            object.remove("spec.selector");
+            for path in ["metadata.labels", "spec.template.metadata.labels"] {
+                object.object_mut(path).retain(|label, _| !JOB_UID_LABELS.contains(&label.as_str()));
+            }
+        }
+        ("services", _) => {
+            let mut allocations = allocations(&last, Timestamp::UNIX_EPOCH).into_iter();
+            if allocations.any(|allocation| current.contains_key(&allocation.key)) {
+                remove_allocations(&mut object);
+            }
+        }
+        _ => {}
+    }
+
+    remove_missing_owners(current, &mut object)?;
+    Ok(UndoPlan { api_version: past.api_version().to_owned(), body: object.into_value() })
+}
+
+/// Makes the API server choose new addresses and node ports for a Service.
+fn remove_allocations(service: &mut Document) {
+    for path in ["spec.clusterIP", "spec.clusterIPs", "spec.healthCheckNodePort"] {
+        service.remove(path);
+    }
+    let ports = service.get_mut("spec.ports").and_then(Value::as_array_mut);
+    for port in ports.into_iter().flatten().filter_map(Value::as_object_mut) {
+        port.remove("nodePort");
+    }
+}
+
+/// The garbage collector would delete an object whose owners are gone again.
+fn remove_missing_owners(current: &EntryMap, object: &mut Document) -> Result<(), UndoError> {
+    let mut owners = object.owners();
+    if owners.is_empty() {
+        return Ok(());
+    }
+
+    let mut missing: HashSet<String> = owners.iter().map(|owner| owner.uid.clone()).collect();
+    for stamp in current.values().filter_map(|entry| ObjectStamp::decode(&entry.value.stamp).ok()) {
+        pace();
+        missing.remove(&stamp.uid.to_string());
+    }
+
+    if let Some(owner) =
+        owners.iter().find(|owner| owner.controller == Some(true) && missing.contains(&owner.uid))
+    {
+        return Err(UndoError::ControllerMissing(format!("{} {}", owner.kind, owner.name)));
+    }
+    owners.retain(|owner| !missing.contains(&owner.uid));
+    object.set("metadata.ownerReferences", json!(owners));
+    Ok(())
+}
+
+/// Returns the merge patch that reverses an update, or `None` if that changed nothing that users edit. Other fields of
+/// `present` are kept, but a list is replaced as a whole.
+fn reverse_patch(before: &Document, after: &Document, present: Document) -> Option<Value> {
+    let revision = present.resource_version().to_owned();
+    let before = editable(before);
+    let patch = merge_patch(Some(&editable(after)), Some(&before))?;
+
+    let mut patch = Document::from_value(remove_emptied(patch, Some(&before), &present.into_value()))?;
+    patch.set("metadata.resourceVersion", revision);
+    Some(patch.into_value())
+}
+
+/// Returns the part of an object that users edit.
+fn editable(object: &Document) -> Value {
+    let mut object = object.clone();
+    object.remove("status");
+
+    let metadata = object.metadata_mut();
+    if let Some(annotations) = metadata.get_mut("annotations").and_then(Value::as_object_mut) {
+        annotations.remove(ROLLOUT_ANNOTATION);
+    }
+    metadata.retain(|field, value| {
+        matches!(field.as_str(), "labels" | "annotations" | "finalizers" | "ownerReferences")
+            && value.as_object().is_none_or(|map| !map.is_empty())
+    });
+    object.into_value()
+}
+
+/// Returns the JSON merge patch that turns `from` into `to`, or `None` if they are equal.
+fn merge_patch(from: Option<&Value>, to: Option<&Value>) -> Option<Value> {
+    let empty = Map::new();
+    let (source, target) = match (from, to) {
+        _ if from == to => return None,
+        (Some(Value::Object(source)), Some(Value::Object(target))) => (source, target),
+        // A map that `to` lacks is removed key by key, so that keys which were added later stay.
+        (Some(Value::Object(source)), None) if !source.is_empty() => (source, &empty),
+        _ => return Some(to.cloned().unwrap_or_default()),
+    };
+
+    let keys = source.keys().chain(target.keys().filter(|key| !source.contains_key(*key)));
+    let changed = keys.filter_map(|key| Some((key.clone(), merge_patch(source.get(key), target.get(key))?)));
+    Some(Value::Object(changed.collect()))
+}
+
+/// Replaces with null each map of `patch` that would leave an empty map which `original` lacks.
+fn remove_emptied(patch: Value, original: Option<&Value>, present: &Value) -> Value {
+    let Value::Object(fields) = patch else { return patch };
+    let reduce = |(key, value): (String, Value)| {
+        let value = remove_emptied(value, original.and_then(|original| original.get(&key)), &present[&key]);
+        (key, value)
+    };
+    let fields: Map<String, Value> = fields.into_iter().map(reduce).collect();
+
+    let mut present_keys = present.as_object().into_iter().flat_map(Map::keys);
+    let is_emptied = present_keys.all(|key| fields.get(key) == Some(&Value::Null));
+    if original.is_none() && is_emptied { Value::Null } else { Value::Object(fields) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests::{cluster, key, owned_by, service, uid};
+
+    /// Null stands for a missing object.
+    fn plan(location: &str, before: Value, after: Value, current: &EntryMap) -> Result<Value, UndoError> {
+        let stored = |body: Value| {
+            let state = body.is_object().then(|| cluster(&[(location, body)]))?;
+            Some(state.get(&key(location))?.value.clone())
+        };
+        let mut body = plan_undo(current, &key(location), stored(before), stored(after))?.body;
+        if let Some(fields) = body.as_object_mut() {
+            fields.remove("apiVersion");
+        }
+        Ok(body)
+    }
+
+    #[test]
+    fn an_update_is_reversed_and_later_changes_stay() {
+        const MAP: &str = "configmaps a/x";
+        let rollout = |number: &str| json!({"metadata": {"annotations": {ROLLOUT_ANNOTATION: number}}});
+        for (before, after, present, expected) in [
+            (
+                json!({"data": {"a": "1", "b": "1"}}),
+                json!({"data": {"a": "2", "c": "2"}}),
+                json!({"data": {"a": "2", "c": "2", "later": "3"}}),
+                Ok(json!({"a": "1", "b": "1", "c": null})),
+            ),
+            (
+                json!({}),
+                json!({"data": {"a": "1"}}),
+                json!({"data": {"a": "1", "later": "3"}}),
+                Ok(json!({"a": null})),
+            ),
+            (json!({}), json!({"data": {"a": "1"}}), json!({"data": {"a": "1"}}), Ok(Value::Null)),
+            (json!({}), json!({"data": {"a": "1"}}), json!({}), Ok(Value::Null)),
+            (json!({}), json!({"data": {"a": {"b": 1}}}), json!({"data": {"a": {"b": 1}}}), Ok(Value::Null)),
+            (json!({"data": [1]}), json!({"data": [1, 2]}), json!({"data": [1, 2, 3]}), Ok(json!([1]))),
+            (json!({"status": 1}), json!({"status": 2}), json!({}), Err(UndoError::NoEditableChange)),
+            (json!({}), rollout("2"), json!({}), Err(UndoError::NoEditableChange)),
+            (
+                json!({}),
+                json!({"data": 1}),
+                json!({"metadata": {"uid": uid("other")}}),
+                Err(UndoError::DeletedSince),
+            ),
+        ] {
+            let mut current = cluster(&[(MAP, present)]);
+            let mut entry = new_entry(key(MAP), current.get(&key(MAP)).unwrap().value.clone());
+            std::sync::Arc::get_mut(&mut entry).unwrap().modified = store_mvcc::Revision(7);
+            current.insert(key(MAP), entry);
+
+            let expected = expected.map(|data| json!({"data": data, "metadata": {"resourceVersion": "7"}}));
+            assert_eq!(plan(MAP, before, after, &current), expected);
+        }
+    }
+
+    #[test]
+    fn a_creation_is_reversed_only_for_the_same_object() {
+        let undo = |current: &EntryMap| plan("configmaps a/x", Value::Null, json!({}), current);
+        let options = undo(&cluster(&[("configmaps a/x", json!({}))])).unwrap();
+        assert_eq!(options["preconditions"]["uid"], uid("configmaps a/x"));
+        assert_eq!(undo(&cluster(&[])), Err(UndoError::DeletedSince));
+    }
+
+    #[test]
+    fn a_deleted_object_comes_back_as_a_user_could_create_it() {
+        let mut current = cluster(&[("configmaps a/exists", json!({}))]);
+        let rival = cluster(&[("services a/rival", service())]);
+        let taken = allocations(rival.get(&key("services a/rival")).unwrap(), Timestamp::UNIX_EPOCH);
+        current.extend(taken.into_iter().map(|entry| (entry.key.clone(), entry)));
+
+        let deleting = json!({"deletionTimestamp": "2030-01-01T00:00:00Z", "finalizers": ["a/b"]});
+        let free = json!({"spec": {"clusterIP": "10.96.0.10", "clusterIPs": ["10.96.0.10"]}});
+        let job = |labels: Value| json!({"template": {"metadata": {"labels": labels}}});
+        let mut generated = job(json!({"controller-uid": "1", "own": "kept"}));
+        generated["selector"] = json!({});
+        for (location, last, expected) in [
+            (
+                "pods a/x",
+                json!({"metadata": deleting, "spec": {"nodeName": "n"}, "status": {}}),
+                Ok(json!({})),
+            ),
+            ("services a/x", free.clone(), Ok(free["spec"].clone())),
+            ("services a/x", service(), Ok(json!({"type": "NodePort", "ports": [{}]}))),
+            ("jobs a/x", json!({"spec": generated}), Ok(job(json!({"own": "kept"})))),
+            ("configmaps a/exists", json!({}), Err(UndoError::Exists)),
+            (
+                "secrets a/x",
+                json!({"type": "kubernetes.io/service-account-token"}),
+                Err(UndoError::NotRestorable),
+            ),
+            ("pods a/x", owned_by("configmaps a/exists"), Err(UndoError::NotRestorable)),
+            (
+                "jobs a/x",
+                owned_by("cronjobs a/gone"),
+                Err(UndoError::ControllerMissing("Owner gone".to_owned())),
+            ),
+            (
+                "persistentvolumeclaims a/x",
+                json!({"spec": {"volumeName": "v"}}),
+                Err(UndoError::NeedsUndelete),
+            ),
+            ("namespaces b", json!({}), Err(UndoError::NeedsUndelete)),
+        ] {
+            let object = plan(location, last, Value::Null, &current);
+            if let Ok(object) = &object {
+                let metadata = &object["metadata"];
+                let derived = [&object["status"], &metadata["uid"], &metadata["deletionTimestamp"]];
+                assert!(metadata["name"] == "x" && derived.iter().all(|field| field.is_null()), "{object}");
+            }
+            assert_eq!(object.map(|object| object["spec"].clone()), expected, "{location}");
+        }
+    }
+}
