@@ -2,6 +2,9 @@
 currency: USD
 control_plane_active_hour: 0.1
 control_plane_idle_hour: 0.01
+replicated_active_hour: 0.2
+replicated_idle_hour: 0.02
+dedicated_cell_hour: 0.05
 machine_hour: 0.1
 load_balancer_hour: 0.025
 volume_gib_hour: 0.00011

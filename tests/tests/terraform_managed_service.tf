@@ -131,6 +131,7 @@ resource "roadstead_plan" "team" {
 resource "roadstead_plan" "large_team" {
   name   = "large-team"
   limits = { clusters = var.updated ? 20 : 10 }
+  prices = { currency = "JPY", machine_hour = 7, start_date = var.updated ? "2099-01-01" : null }
 }
 
 resource "roadstead_subscription" "demo" {

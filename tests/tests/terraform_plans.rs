@@ -260,7 +260,10 @@ const GENERATORS: &[Generator] = &[
         instances: 2,
         import_id: "p{n}",
         fixed: &[r#"name = "p{n}""#],
-        editable: &["|limits = { clusters = 0 }|limits = { machines = 5, vcpus = 10 }"],
+        editable: &[
+            "|limits = { clusters = 0 }|limits = { machines = 5, vcpus = 10 }",
+            r#"|prices = { currency = "EUR" }|prices = { currency = "JPY", machine_hour = 7 }"#,
+        ],
     },
     Generator {
         type_name: "subscription",

@@ -63,6 +63,11 @@ fn an_unsupported_data_directory_is_refused_and_left_untouched() -> Result<()> {
 #[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn an_old_data_directory_is_served() -> Result<()> {
     let fleet = start_old_fleet(SUPPORTED_FIXTURE)?;
+
+    // After a rollback, release 0.1.0 would not see new prices.
+    let refusal =
+        fleet.cli("fleet prices update --set machine_hour=9").err().context("the prices have changed")?;
+    ensure!(format!("{refusal:#}").contains("roadstead fleet finalize"), "{refusal:#}");
     fleet.with_diagnostics(check_contents(&fleet))
 }
 
@@ -132,7 +137,7 @@ fn check_contents(fleet: &TestFleet) -> Result<()> {
         ("access list --cluster single --org acme", "bob@example.com"),
         ("org webhook list --org acme", "https://alerts.invalid/"),
         ("billing subscription --org acme", "team"),
-        ("billing prices", "0.5"),
+        ("billing prices --org acme", "0.5"),
     ] {
         let output = fleet.cli(command)?;
         ensure!(output.contains(expected), "{command}: {output}");

@@ -69,8 +69,8 @@ const SUBCATEGORIES: &[Subcategory] = &[
         audience: TENANTS,
         subject: "audit and billing",
         resources: "audit_sink webhook",
-        data_sources: "audit_events audit_sink_status cluster_audit_events cost_estimate price_list quotas \
-            statement subscription webhooks",
+        data_sources: "audit_events audit_sink_status cluster_audit_events cost_estimate organization_prices \
+            price_list quotas statement subscription webhooks",
     },
     Subcategory {
         audience: OPERATORS,

@@ -1,14 +1,40 @@
 //! Endpoints for plans, prices, subscriptions and statements. A month has the form `2026-11`.
 
+use std::time::Duration;
+
 use base_ids::Slug;
 use fleet_model::ClusterRef;
-use fleet_model::billing::{BillingStatement, ClusterAvailability, CostEstimate, CreateEstimate};
+use fleet_model::billing::{
+    BillingStatement, ClusterAvailability, CostEstimate, CreateEstimate, OrganizationPrices,
+};
 use fleet_model::plan::{BillingPlan, OrganizationQuota, Subscription};
+use reqwest::Method;
 use serde_json::Value;
 
 use crate::{ManagerClient, Result, cluster_path, encode_segment, with_query};
 
+/// An export takes time in proportion to the number of organizations.
+const EXPORT_TIMEOUT: Duration = Duration::from_secs(3600);
+
+/// The body of an export, which may be too large to hold in memory.
+pub struct ChargeExport<'a> {
+    client: &'a ManagerClient,
+    response: reqwest::Response,
+}
+
+impl ChargeExport<'_> {
+    /// Returns the next bytes, or `None` at the end. It fails if the export is cut off.
+    pub async fn chunk(&mut self) -> Result<Option<Vec<u8>>> {
+        let chunk =
+            self.response.chunk().await.map_err(|cause| self.client.invalid_response(cause.into()))?;
+        Ok(chunk.map(Vec::from))
+    }
+}
+
 impl ManagerClient {
+    pub async fn plan(&self, name: &Slug) -> Result<BillingPlan> {
+        self.get(&format!("/api/v1/fleet/plans/{name}")).await
+    }
     pub async fn plans(&self) -> Result<Vec<BillingPlan>> {
         self.all_pages("/api/v1/fleet/plans").await
     }
@@ -25,12 +51,26 @@ impl ManagerClient {
     pub async fn update_prices(&self, patch: &Value) -> Result<Value> {
         self.patch("/api/v1/fleet/prices", patch).await
     }
+    /// Starts an export of all organizations' charges, as CSV in the FOCUS format.
+    pub async fn export_charges(&self, month: &str) -> Result<ChargeExport<'_>> {
+        let patient = ManagerClient { request_timeout: EXPORT_TIMEOUT, ..self.clone() };
+        let path = format!("/api/v1/fleet/charges/{}", encode_segment(month));
+        let response = patient.request(Method::GET, &path, None::<&()>).await?;
+        Ok(ChargeExport { client: self, response })
+    }
 
+    pub async fn organization_prices(&self, org: &Slug) -> Result<OrganizationPrices> {
+        self.get(&format!("/api/v1/organizations/{org}/prices")).await
+    }
     pub async fn subscription(&self, org: &Slug) -> Result<Subscription> {
         self.get(&format!("/api/v1/organizations/{org}/subscription")).await
     }
     pub async fn update_subscription(&self, org: &Slug, patch: &Value) -> Result<Subscription> {
         self.patch(&format!("/api/v1/organizations/{org}/subscription"), patch).await
+    }
+    /// Returns what a suspension would do. Operator only.
+    pub async fn preview_suspension(&self, org: &Slug) -> Result<fleet_model::dry_run::ChangeImpact> {
+        self.get(&format!("/api/v1/organizations/{org}/suspension-preview")).await
     }
     pub async fn quotas(&self, org: &Slug) -> Result<Vec<OrganizationQuota>> {
         self.all_pages(&format!("/api/v1/organizations/{org}/quotas")).await

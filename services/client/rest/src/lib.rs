@@ -44,6 +44,7 @@ use serde::de::DeserializeOwned;
 
 pub use accounts::SignUpOutcome;
 pub use audit::AuditLog;
+pub use billing::ChargeExport;
 pub use confirmation::UnconfirmedChanges;
 pub use lifecycle::cluster_path;
 

@@ -15,14 +15,25 @@ use crate::{packages, tools};
 pub fn tool(target: &Path, name: &str, pins: &str) -> Result<PathBuf> {
     tools::install(target, name, pins, |dir| {
         packages::install_for_python()?;
-        run(Command::new("python3").args(["-m", "venv"]).arg(dir))?;
-        let requirements = dir.join("pins.txt");
-        std::fs::write(&requirements, pins)
-            .with_context(|| format!("failed to write {}", requirements.display()))?;
-        run(Command::new(dir.join("bin/pip"))
-            .args(["install", "--quiet", "--disable-pip-version-check", "--no-deps", "--requirement"])
-            .arg(&requirements))
+        create_environment(Path::new("python3"), dir, pins)
     })
+}
+
+fn create_environment(python: &Path, dir: &Path, pins: &str) -> Result<()> {
+    run(Command::new(python).args(["-m", "venv"]).arg(dir))?;
+    let requirements = dir.join("pins.txt");
+    std::fs::write(&requirements, pins)
+        .with_context(|| format!("failed to write {}", requirements.display()))?;
+    run(Command::new(dir.join("bin/pip"))
+        .args(["install", "--quiet", "--disable-pip-version-check", "--no-deps", "--requirement"])
+        .arg(&requirements))
+}
+
+/// Installs the FinOps Foundation's validator for the FOCUS format. It needs a newer Python than Debian 12 has.
+pub fn focus_validator(target: &Path) -> Result<PathBuf> {
+    let pins = include_str!("../python/focus-validator.txt");
+    let python = tools::from_conda(target, "python-3.12", "python=3.12.15")?.join("python");
+    tools::install(target, "focus-validator", pins, |dir| create_environment(&python, dir, pins))
 }
 
 /// Installs moto, a mock of AWS that serves EC2, ELBv2 and S3 over HTTP.

@@ -246,6 +246,7 @@ pub fn install_tools(tier: TestTier, node: &console::Node) -> Result<()> {
         console::install_azurite(&root()?, node)?;
         packages::install_seaweedfs(&target)?;
         python::aiosmtpd(&target)?;
+        python::focus_validator(&target)?;
         python::kubernetes(&target)?;
         python::operators(&target)?;
         kubectl::install_for_transcripts(&target, tier)?;

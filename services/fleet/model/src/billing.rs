@@ -4,6 +4,7 @@
 
 use base_ids::ClusterId;
 use jiff::Timestamp;
+use jiff::civil::Date;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -14,6 +15,7 @@ pub mod meters {
     pub const ACTIVE: &str = "control_plane_active_seconds";
     pub const IDLE: &str = "control_plane_idle_seconds";
     pub const HIBERNATED: &str = "control_plane_hibernated_seconds";
+    pub const DEDICATED_CELL: &str = "dedicated_cell_seconds";
     pub const MACHINE: &str = "machine_seconds";
     pub const SPOT_MACHINE: &str = "spot_machine_seconds";
     pub const SNAPSHOT: &str = "snapshot_mib_seconds";
@@ -29,19 +31,35 @@ const MAX_PRICE: f64 = 1_000_000.0;
 /// More than an operator offers. The list must fit into one request body of 64 KiB.
 const MAX_MACHINE_TYPES: usize = 100;
 
-/// The fleet's prices. Each is for one hour, and is charged by the second. Null means free.
+/// The prices of a plan. Each is for one hour, and is charged by the second. Null means free.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
 pub struct PriceList {
     /// An ISO 4217 code.
     #[schema(value_type = Option<String>, pattern = "^[A-Z]{3}$")]
     pub currency: String,
+    /// The day in UTC from which the prices apply. They never apply before they are saved, so null means at once.
+    #[schema(value_type = Option<String>, format = "date")]
+    pub start_date: Option<Date>,
+    /// The price of a control plane with one replica. So are the next two.
     #[schema(minimum = 0, maximum = 1_000_000)]
     pub control_plane_active_hour: Option<f64>,
     #[schema(minimum = 0, maximum = 1_000_000)]
     pub control_plane_idle_hour: Option<f64>,
     #[schema(minimum = 0, maximum = 1_000_000)]
     pub control_plane_hibernated_hour: Option<f64>,
+    /// The price of an active control plane with three or five replicas. Null means the price of one replica.
+    #[schema(minimum = 0, maximum = 1_000_000)]
+    pub replicated_active_hour: Option<f64>,
+    /// The same while it is idle.
+    #[schema(minimum = 0, maximum = 1_000_000)]
+    pub replicated_idle_hour: Option<f64>,
+    /// The same while it is hibernated.
+    #[schema(minimum = 0, maximum = 1_000_000)]
+    pub replicated_hibernated_hour: Option<f64>,
+    /// The additional price of each dedicated cell that a cluster has requested. It has one for each replica.
+    #[schema(minimum = 0, maximum = 1_000_000)]
+    pub dedicated_cell_hour: Option<f64>,
     /// The price of a machine whose type is not in `machine_types`.
     #[schema(minimum = 0, maximum = 1_000_000)]
     pub machine_hour: Option<f64>,
@@ -72,13 +90,34 @@ pub struct MachineTypePrice {
     pub spot_machine_hour: Option<f64>,
 }
 
+/// The prices that apply to an organization.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct OrganizationPrices {
+    pub current: PriceList,
+    /// The next change, if the operator has scheduled one.
+    pub next: Option<PriceChange>,
+}
+
+/// Prices that have not started yet.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct PriceChange {
+    #[schema(value_type = String, format = "date-time")]
+    pub start: Timestamp,
+    pub prices: PriceList,
+}
+
 impl Default for PriceList {
     fn default() -> PriceList {
         PriceList {
             currency: "USD".to_owned(),
+            start_date: None,
             control_plane_active_hour: None,
             control_plane_idle_hour: None,
             control_plane_hibernated_hour: None,
+            replicated_active_hour: None,
+            replicated_idle_hour: None,
+            replicated_hibernated_hour: None,
+            dedicated_cell_hour: None,
             machine_hour: None,
             load_balancer_hour: None,
             volume_gib_hour: None,
@@ -99,6 +138,8 @@ impl PriceList {
 
         let is_code = self.currency.len() == 3 && self.currency.bytes().all(|byte| byte.is_ascii_uppercase());
         require(is_code, "/currency", "must be three capital letters, such as USD");
+        let is_billable = self.start_date.is_none_or(|date| date.year() < 2100);
+        require(is_billable, "/start_date", "must be before the year 2100");
 
         let range = 0.0..=MAX_PRICE;
         let out_of_range = format!("must be between 0 and {MAX_PRICE}");
@@ -106,6 +147,10 @@ impl PriceList {
             ("/control_plane_active_hour", self.control_plane_active_hour),
             ("/control_plane_idle_hour", self.control_plane_idle_hour),
             ("/control_plane_hibernated_hour", self.control_plane_hibernated_hour),
+            ("/replicated_active_hour", self.replicated_active_hour),
+            ("/replicated_idle_hour", self.replicated_idle_hour),
+            ("/replicated_hibernated_hour", self.replicated_hibernated_hour),
+            ("/dedicated_cell_hour", self.dedicated_cell_hour),
             ("/machine_hour", self.machine_hour),
             ("/load_balancer_hour", self.load_balancer_hour),
             ("/volume_gib_hour", self.volume_gib_hour),
@@ -133,18 +178,17 @@ impl PriceList {
         problems
     }
 
-    /// Returns the cost of `quantity` units of a meter, rounded to six decimal places.
-    pub fn amount(&self, meter: &str, machine_type: &str, quantity: u64) -> f64 {
-        total([self.per_hour(meter, machine_type).unwrap_or(0.0) * quantity as f64 / 3600.0])
-    }
-
-    /// Returns the price of one unit of a meter for an hour, if it has one.
-    pub fn per_hour(&self, meter: &str, machine_type: &str) -> Option<f64> {
+    /// Returns the price of one unit of a meter for an hour, if it has one. `replicas` matters only for control planes.
+    pub fn per_hour(&self, meter: &str, machine_type: &str, replicas: u8) -> Option<f64> {
         let per_mib = |price: Option<f64>| price.map(|per_gib| per_gib / 1024.0);
+        let by_replicas = |one: Option<f64>, several: Option<f64>| several.filter(|_| replicas > 1).or(one);
         match meter {
-            meters::ACTIVE => self.control_plane_active_hour,
-            meters::IDLE => self.control_plane_idle_hour,
-            meters::HIBERNATED => self.control_plane_hibernated_hour,
+            meters::ACTIVE => by_replicas(self.control_plane_active_hour, self.replicated_active_hour),
+            meters::IDLE => by_replicas(self.control_plane_idle_hour, self.replicated_idle_hour),
+            meters::HIBERNATED => {
+                by_replicas(self.control_plane_hibernated_hour, self.replicated_hibernated_hour)
+            }
+            meters::DEDICATED_CELL => self.dedicated_cell_hour,
             meters::MACHINE | meters::SPOT_MACHINE => {
                 let listed = self.machine_types.iter().flatten().find(|entry| entry.name == machine_type);
                 let spot = listed
@@ -167,10 +211,28 @@ pub fn total(amounts: impl IntoIterator<Item = f64>) -> f64 {
     (amounts.into_iter().fold(0.0, |sum, amount| sum + amount) * 1e6).round() / 1e6
 }
 
+/// Returns the number of decimals that amounts of a currency have, according to ISO 4217.
+pub fn currency_decimals(currency: &str) -> usize {
+    match currency {
+        "BIF" | "CLP" | "DJF" | "GNF" | "ISK" | "JPY" | "KMF" | "KRW" | "PYG" | "RWF" | "UGX" | "UYI"
+        | "VND" | "VUV" | "XAF" | "XOF" | "XPF" => 0,
+        "BHD" | "IQD" | "JOD" | "KWD" | "LYD" | "OMR" | "TND" => 3,
+        "CLF" | "UYW" => 4,
+        _ => 2,
+    }
+}
+
 /// Request to estimate the cost of one cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct CreateEstimate {
+    /// The number of control plane replicas: 1, 3 or 5. The default is that of a new cluster.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(minimum = 1, maximum = 5)]
+    pub replicas: Option<u8>,
+    /// The default is `shared`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub isolation: Option<crate::isolation::Isolation>,
     #[serde(deserialize_with = "crate::objects")]
     pub node_pools: Vec<EstimatedNodePool>,
     #[serde(deserialize_with = "crate::required_whole_number")]
@@ -245,43 +307,68 @@ pub struct BillingStatement {
     /// The end of the period, or the time of the request if that is earlier.
     #[schema(value_type = String, format = "date-time")]
     pub end: Timestamp,
+    /// The currency at the end of the period. It is that of `total` and `forecast`.
     pub currency: String,
+    /// The largest amount is first, except in an hourly statement, which is ordered by time.
     pub lines: Vec<StatementLine>,
     pub total: f64,
-    /// The total at the end of the month, if everything that is metered now stays as it is. Present only in a
-    /// statement of the whole current month.
+    /// The total at the end of the month, if each cluster continues its average of the last seven days. Present only
+    /// in a statement of the whole current month, and only after a day of usage.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub forecast: Option<f64>,
+    /// The amounts that are due in addition to `total`, if the currency changes within the period.
+    #[serde(default)]
+    pub other_currencies: Vec<CurrencyTotal>,
     /// The subtotals, with the most expensive cluster first.
     #[serde(default)]
     pub clusters: Vec<ClusterCost>,
 }
 
-/// One cluster's part of a statement.
+/// The part of a statement that is in one currency.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct CurrencyTotal {
+    pub currency: String,
+    pub total: f64,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub forecast: Option<f64>,
+}
+
+/// One cluster's part of a statement, in one currency.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct ClusterCost {
     /// The cluster's name.
     pub cluster: String,
     #[schema(value_type = String, format = "uuid")]
     pub cluster_id: ClusterId,
+    #[serde(default)]
+    pub currency: String,
     pub total: f64,
-    /// The cluster's part of the statement's forecast.
+    /// The cluster's part of the statement's forecast. It is absent during the cluster's first day.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub forecast: Option<f64>,
 }
 
-/// One cluster's usage of one meter.
+/// One cluster's usage of one meter at one price.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct StatementLine {
-    /// The start of the hour in an hourly statement, and otherwise that of the statement.
+    /// The start of the statement, or of the hour in an hourly one, unless the price has started later.
     #[schema(value_type = String, format = "date-time")]
     pub start: Timestamp,
+    /// The end of that time, unless the price has ended earlier.
+    #[serde(default)]
+    #[schema(value_type = String, format = "date-time")]
+    pub end: Timestamp,
     /// The cluster's name.
     pub cluster: String,
     #[schema(value_type = String, format = "uuid")]
     pub cluster_id: ClusterId,
+    #[serde(default)]
+    pub currency: String,
     /// The name ends with the unit of `quantity`.
     pub meter: String,
+    /// Present only for a control plane with several replicas.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replicas: Option<u8>,
     /// Empty except for machines.
     pub machine_type: String,
     pub quantity: u64,
@@ -305,8 +392,9 @@ impl BillingStatement {
     pub fn to_csv(&self) -> String {
         let header = "organization,start,cluster,cluster_id,meter,machine_type,quantity,amount,currency\r\n";
         let organization = &self.organization;
-        let currency = &self.currency;
         let rows = self.lines.iter().map(|line| {
+            // The lines of release 0.1.0 have no currency of their own.
+            let currency = if line.currency.is_empty() { &self.currency } else { &line.currency };
             let StatementLine { start, cluster, cluster_id, meter, machine_type, quantity, amount, .. } = line;
             format!("{organization},{start},{cluster},{cluster_id},{meter},{machine_type},{quantity},{amount:.6},{currency}\r\n")
         });

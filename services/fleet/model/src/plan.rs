@@ -1,11 +1,12 @@
 //! Plans, which limit what an organization may use, and the rules for comparing usage with them.
 //!
-//! Not here: prices and statements (`billing`).
+//! Not here: the fields of a price list, and statements (`billing`).
 
 use base_ids::Slug;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use crate::billing::PriceList;
 use crate::shard::ShardName;
 use crate::store::UpdateStorage;
 use crate::{FieldProblem, MachineType};
@@ -27,8 +28,8 @@ const BACKUP_SHARE_MIB: (u32, u32) = (1, 8192);
 /// The same for cloud volumes and snapshots, in GiB. A cluster works without any.
 const VOLUME_SHARE_GIB: (u32, u32) = (0, 1024);
 
-/// A named set of limits that the operator assigns to organizations.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+/// A named set of limits and prices that the operator assigns to organizations.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct BillingPlan {
     #[schema(value_type = String, pattern = "^[a-z]([a-z0-9-]{0,38}[a-z0-9])?$")]
     pub name: Slug,
@@ -39,15 +40,20 @@ pub struct BillingPlan {
     #[serde(default)]
     #[schema(value_type = Option<String>, pattern = "^[a-z]([a-z0-9-]{0,38}[a-z0-9])?$")]
     pub shard: Option<ShardName>,
+    /// The plan's latest prices, which may not have started yet. With null, the default prices apply.
+    // They are stored in the plan's price history, so a plan that is read from the database has none.
+    #[serde(default)]
+    pub prices: Option<PriceList>,
 }
 
 /// Changes to a plan, as a JSON merge patch (RFC 7396).
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
 pub struct UpdateBillingPlan {
     pub limits: Option<PlanLimits>,
     #[schema(value_type = Option<String>, pattern = "^[a-z]([a-z0-9-]{0,38}[a-z0-9])?$")]
     pub shard: Option<ShardName>,
+    pub prices: Option<PriceList>,
 }
 
 /// The limits of one organization. Null means no limit.
@@ -168,7 +174,7 @@ impl BillingPlan {
             }
             _ => return stored,
         };
-        Some(BillingPlan { name: built_in_name(name), limits, shard })
+        Some(BillingPlan { name: built_in_name(name), limits, shard, prices: None })
     }
 }
 

@@ -1,12 +1,16 @@
 //! Plans, subscriptions, metering and statements.
 //!
 //! [`subscriptions`] gives organizations the [`plans`]; start reading there. `meter` records usage, [`statement`] adds
-//! it up, and `rate` limits requests. `docs/design/managed-service.md` gives the reasons.
+//! it up at the plans' [`prices`], [`focus`] exports all statements, and `rate` limits requests.
+//! `docs/design/managed-service.md` gives the reasons.
 //!
 //! Not here: the check of a quota, which is part of the transaction that adds a resource (`manager-db`).
 
+pub mod focus;
+mod forecast;
 mod meter;
 pub mod plans;
+pub mod prices;
 mod rate;
 pub mod statement;
 pub mod subscriptions;

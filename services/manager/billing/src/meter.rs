@@ -15,13 +15,15 @@ use std::time::Duration;
 use base_clock::SignedDuration;
 use base_ids::{ClusterId, OrgId};
 use fleet_model::billing::{MeteringQuery, meters};
+use fleet_model::isolation::Isolation;
+use fleet_model::version::FORMAT_0_2;
 use fleet_model::{ActivityState, Cluster, ClusterState};
 use futures::stream::{self, StreamExt};
 use manager_core::problem::ApiError;
 use manager_core::validation::check_identifier;
 use manager_db::{ClusterRow, DbError, UsageInterval, UsageLevel};
 use manager_lifecycle::cell_calls;
-use manager_lifecycle::cloud::accounts;
+use manager_lifecycle::cloud::{self, accounts};
 use manager_lifecycle::meter_queue::notify;
 use manager_lifecycle::observe::CellEvent;
 use manager_lifecycle::outages::Availability;
@@ -53,7 +55,7 @@ const INACTIVE_BACKUP_INTERVAL: Duration = Duration::from_secs(6 * 3600);
 const MIN_BACKUP_AGE: SignedDuration = SignedDuration::from_secs(30);
 
 /// Time for which usage is kept, so that a statement can be compared with that of two years before.
-const USAGE_RETENTION: SignedDuration = SignedDuration::from_hours(800 * 24);
+pub(crate) const USAGE_RETENTION: SignedDuration = SignedDuration::from_hours(800 * 24);
 const CLEAN_UP_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// The last query to a cluster's leader.
@@ -94,6 +96,7 @@ impl UsageMeter {
         let mut cursor = None;
         let mut next_scan = Instant::now() + SCAN_INTERVAL;
         let mut next_clean_up = next_scan;
+        let mut prices_checked_at = state.now().checked_sub(CLEAN_UP_INTERVAL).unwrap_or_default();
 
         loop {
             tokio::time::sleep(INSPECT_INTERVAL).await;
@@ -115,6 +118,13 @@ impl UsageMeter {
                 let expired_at = pruning_time.and_then(|time| time.checked_sub(USAGE_RETENTION).ok());
                 state.db.clean_up_usage(state.now(), expired_at.unwrap_or_default()).await?;
                 next_clean_up = Instant::now() + CLEAN_UP_INTERVAL;
+
+                // Autoscalers choose machine types by their prices.
+                let now = state.now();
+                if crate::prices::have_started(state, prices_checked_at, now).await? {
+                    cloud::publish_prices(state).await?;
+                }
+                prices_checked_at = now;
             }
         }
     }
@@ -162,7 +172,11 @@ impl UsageMeter {
                 let activity = state.observed.reported_activity(cluster);
                 let activity = cluster.hibernation.as_ref().map(|_| ActivityState::Hibernated).or(activity);
                 levels.extend(activity.map(|activity| UsageLevel::control_plane(meter_of(activity))));
-                levels.retain(|level| !level.is_recorded(open));
+                let is_resized = open.iter().any(|interval| {
+                    interval.resource == "control_plane" && interval.replicas != cluster.replicas
+                });
+                levels.retain(|level| is_resized || !level.is_recorded(open));
+                levels.extend(dedicated_level(state, &row).filter(|level| !level.is_recorded(open)));
                 levels.extend(downtime_levels(state, &row, open, activity.is_some()));
 
                 let is_down = row.recover_from_backup || state.observed.unavailable_reason(cluster).is_some();
@@ -279,6 +293,14 @@ impl UsageMeter {
         }
         Ok(())
     }
+}
+
+/// Returns the dedicated cells that a cluster has requested and was admitted to. Those of a quarantine are free.
+fn dedicated_level(state: &BillingState, row: &ClusterRow) -> Option<UsageLevel> {
+    let is_billed = row.cluster.isolation == Isolation::Dedicated && row.isolated;
+    let count = if is_billed { row.cluster.replicas } else { 0 };
+    // Release 0.1.0 would not end the interval when the cluster is deleted.
+    (state.settings().format >= FORMAT_0_2).then(|| UsageLevel::dedicated_cells(count))
 }
 
 /// Returns the changes of a ready cluster's downtime that its `open` intervals lack, oldest first. Each replaces what is

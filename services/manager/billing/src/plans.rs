@@ -2,9 +2,11 @@
 //!
 //! The plan `unlimited` is never stored. The stored plan `sign-up` has only the operator's changes, and may be missing.
 //!
-//! Not here: the built-in limits (`fleet_model::plan`), and the plan of an organization (`subscriptions`).
+//! Not here: the built-in limits (`fleet_model::plan`), the history of prices (`prices`), and the plan of an
+//! organization (`subscriptions`).
 
 use base_ids::{OrgId, Slug};
+use fleet_model::billing::PriceList;
 use fleet_model::merge_patch;
 use fleet_model::plan::{
     BillingPlan, PlanLimits, SIGN_UP_PLAN, Subscription, UNLIMITED_PLAN, UpdateBillingPlan,
@@ -15,7 +17,7 @@ use manager_core::problem::{ApiError, FieldErrors};
 use manager_db::{DbError, DocumentOwner};
 use serde_json::Value;
 
-use crate::BillingState;
+use crate::{BillingState, prices};
 
 /// Returns up to `limit` plans by name, starting after `after`.
 pub fn list<'a>(
@@ -34,13 +36,24 @@ pub fn list<'a>(
 
         plans.sort_by(|left, right| left.name.cmp(&right.name));
         plans.truncate(usize::try_from(limit).unwrap_or_default());
+        for plan in &mut plans {
+            plan.prices = own_prices(state, &plan.name).await?;
+        }
         Ok(plans)
     })
 }
 
 /// Returns a plan with the limits that apply, or `NotFound`.
 pub fn get<'a>(state: &'a BillingState, name: &'a Slug) -> BoxFuture<'a, Result<BillingPlan, ApiError>> {
-    Box::pin(async move { state.db.plan(name.as_str()).await?.ok_or(ApiError::NotFound("plan")) })
+    Box::pin(async move {
+        let plan = state.db.plan(name.as_str()).await?.ok_or(ApiError::NotFound("plan"))?;
+        Ok(BillingPlan { prices: own_prices(state, name).await?, ..plan })
+    })
+}
+
+/// The prices of the plan `unlimited` are the default ones, which have a path of their own.
+async fn own_prices(state: &BillingState, name: &Slug) -> Result<Option<PriceList>, DbError> {
+    if name.as_str() == UNLIMITED_PLAN { Ok(None) } else { prices::latest(state, name.as_str()).await }
 }
 
 /// Stores a new plan, or the first changes to `sign-up`.
@@ -49,14 +62,18 @@ pub fn get<'a>(state: &'a BillingState, name: &'a Slug) -> BoxFuture<'a, Result<
 /// `Conflict` if the name is taken or the shard does not exist, and `Fields` for a limit that is out of range.
 pub fn create(
     state: &BillingState,
-    plan: BillingPlan,
+    mut plan: BillingPlan,
     is_retry: bool,
 ) -> BoxFuture<'_, Result<BillingPlan, ApiError>> {
     Box::pin(async move {
         let name = plan.name.clone();
         check_plan(state, &plan)?;
         check_changeable(&name)?;
+        let desired = plan.prices.take();
+        prices::check(state, "/prices", None, desired.as_ref())?;
+
         documents::create(state, DocumentOwner::Fleet, name.as_str(), plan, is_retry).await?;
+        prices::change(state, name.as_str(), "/prices", &|_| Ok(desired.clone())).await?;
         publish(state, &name).await?;
         get(state, &name).await
     })
@@ -74,19 +91,33 @@ pub fn update<'a>(
     Box::pin(async move {
         check_changeable(name)?;
         if name.as_str() == SIGN_UP_PLAN {
-            let unchanged = BillingPlan { name: name.clone(), limits: PlanLimits::default(), shard: None };
+            let unchanged =
+                BillingPlan { name: name.clone(), limits: PlanLimits::default(), shard: None, prices: None };
             documents::create(state, DocumentOwner::Fleet, SIGN_UP_PLAN, unchanged, true).await?;
         }
 
+        // The prices are checked with the limits, so that an invalid patch changes neither.
+        let latest = own_prices(state, name).await?;
         let apply = |plan: &mut BillingPlan| -> Result<(), ApiError> {
-            let current = UpdateBillingPlan { limits: Some(plan.limits), shard: plan.shard.clone() };
+            let current = UpdateBillingPlan {
+                limits: Some(plan.limits),
+                shard: plan.shard.clone(),
+                prices: latest.clone(),
+            };
             let patched = merge_patch::patched(&current, patch)?;
+            prices::check(state, "/prices", latest.as_ref(), patched.prices.as_ref())?;
             plan.limits = patched.limits.unwrap_or_default();
             plan.shard = patched.shard;
             check_plan(state, plan)
         };
         documents::update(state, DocumentOwner::Fleet, name.as_str(), apply).await?;
         publish(state, name).await?;
+
+        let patch_prices = |prices: Option<&PriceList>| -> Result<Option<PriceList>, ApiError> {
+            let current = UpdateBillingPlan { prices: prices.cloned(), ..UpdateBillingPlan::default() };
+            Ok(merge_patch::patched(&current, patch)?.prices)
+        };
+        prices::change(state, name.as_str(), "/prices", &patch_prices).await?;
         get(state, name).await
     })
 }
@@ -105,6 +136,9 @@ pub fn delete<'a>(state: &'a BillingState, name: &'a Slug) -> BoxFuture<'a, Resu
                 "the plan {name} is in use (organizations: {subscribers}); give them another plan first"
             )));
         }
+
+        // The history of its prices stays, because earlier statements need it.
+        prices::change(state, name.as_str(), "/prices", &|_| Ok(None)).await?;
         documents::delete::<BillingPlan>(state, DocumentOwner::Fleet, name.as_str()).await
     })
 }

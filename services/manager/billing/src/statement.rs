@@ -1,7 +1,8 @@
 //! Computes statements, estimates and availability from usage intervals and prices.
 //!
 //! Every time is truncated to a whole second first. The lines of adjacent intervals, hours and months therefore add
-//! up to exactly the time between the first start and the last end.
+//! up to exactly the time between the first start and the last end. Usage has the price of the time at which it
+//! occurred, and amounts of different currencies are never added.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -9,18 +10,20 @@ use base_clock::Timestamp;
 use base_ids::{ClusterId, OrgId};
 use fleet_model::Organization;
 use fleet_model::billing::{
-    BillingStatement, ClusterAvailability, ClusterCost, CostEstimate, CreateEstimate, EstimateLine,
-    PriceList, StatementLine, meters, total,
+    BillingStatement, ClusterAvailability, ClusterCost, CostEstimate, CreateEstimate, CurrencyTotal,
+    EstimateLine, PriceList, StatementLine, meters, total,
 };
+use fleet_model::isolation::Isolation;
+use fleet_model::replication::check_replicas;
 use futures::future::BoxFuture;
-use manager_core::documents;
 use manager_core::problem::{ApiError, FieldErrors};
-use manager_core::time::current_month;
-use manager_db::{DbError, DocumentOwner, UsageInterval};
-use manager_lifecycle::{LifecycleState, cloud};
+use manager_db::{DbError, PriceCache, UsageInterval};
+use manager_lifecycle::{LifecycleState, placement};
 
-const HOUR_SECONDS: i64 = 3600;
-const DAY_SECONDS: i64 = 24 * HOUR_SECONDS;
+use crate::forecast::{self, RecentUsage};
+
+pub(crate) const HOUR_SECONDS: i64 = 3600;
+pub(crate) const DAY_SECONDS: i64 = 24 * HOUR_SECONDS;
 
 /// The length of an average month, as the cloud providers' calculators use it.
 const ESTIMATED_SECONDS: u64 = 730 * 3600;
@@ -31,11 +34,10 @@ const MAX_ESTIMATED_AMOUNT: u32 = 1_000_000;
 const MAX_HOURLY_LINES: usize = 50_000;
 
 /// A calendar month in UTC, or one day of it, in seconds since the Unix epoch.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BillingPeriod {
-    month: String,
-    start: i64,
-    end: i64,
+    pub(crate) start: i64,
+    pub(crate) end: i64,
 }
 
 impl BillingPeriod {
@@ -47,125 +49,79 @@ impl BillingPeriod {
         let date: jiff::civil::Date = format!("{text}-01").parse().ok()?;
         let start = format!("{date}T00:00:00Z").parse::<Timestamp>().ok()?.as_second();
         let end = start + i64::from(date.days_in_month()) * DAY_SECONDS;
-        Some(BillingPeriod { month: text.to_owned(), start, end })
+        Some(BillingPeriod { start, end })
     }
 
     /// Returns one day of the month. It is empty if the month is shorter.
     pub fn day(self, day: u8) -> BillingPeriod {
         let start = (self.start + (i64::from(day) - 1) * DAY_SECONDS).min(self.end);
-        BillingPeriod { start, end: (start + DAY_SECONDS).min(self.end), ..self }
+        BillingPeriod { start, end: (start + DAY_SECONDS).min(self.end) }
     }
 
-    /// Returns the seconds from `now` to the end, if this is the whole month that contains `now`.
-    fn remaining_seconds(&self, now: Timestamp) -> Option<u64> {
-        let is_whole_month = self.end - self.start > DAY_SECONDS;
-        (is_whole_month && (self.start..self.end).contains(&now.as_second()))
-            .then(|| self.end.abs_diff(now.as_second()))
+    /// Returns true if this is the whole month that contains `now`.
+    fn is_current_month(self, now: Timestamp) -> bool {
+        self.end - self.start > DAY_SECONDS && (self.start..self.end).contains(&now.as_second())
     }
 
     fn until(self, now: Timestamp) -> BillingPeriod {
         BillingPeriod { end: now.as_second().clamp(self.start, self.end), ..self }
     }
+
+    /// Returns the start and the end of the part of `interval` that is in this period. It may be empty.
+    fn overlap(self, interval: &UsageInterval) -> (i64, i64) {
+        let start = interval.start.as_second().max(self.start);
+        let end = interval.end.map_or(self.end, |end| end.as_second().min(self.end));
+        (start, end.max(start))
+    }
 }
 
-fn to_timestamp(seconds: i64) -> Timestamp {
+pub(crate) fn to_timestamp(seconds: i64) -> Timestamp {
     Timestamp::from_second(seconds).unwrap_or(Timestamp::UNIX_EPOCH)
 }
 
-/// The usage in one period.
-#[derive(Debug, Default)]
-struct UsageTotals {
-    /// The key is the start of the line, the cluster, the meter and the machine type.
-    quantities: BTreeMap<(i64, ClusterId, String, String), u64>,
-    /// The amounts that are still being metered, by cluster, meter and machine type.
-    running: BTreeMap<(ClusterId, String, String), u64>,
-    cluster_names: HashMap<ClusterId, String>,
+/// Returns the unit that a meter is priced in, and how many of the meter's own units it has.
+fn unit_of(meter: &str) -> (&'static str, f64) {
+    if meter.ends_with("_mib_seconds") { ("GiB-hours", 1024.0) } else { ("hours", 1.0) }
 }
 
-impl UsageTotals {
-    fn add(&mut self, interval: UsageInterval, period: &BillingPeriod, is_hourly: bool) {
-        if is_hourly && self.quantities.len() > MAX_HOURLY_LINES {
-            return;
-        }
-        let mut start = interval.start.as_second().max(period.start);
-        let end = interval.end.map_or(period.end, |end| end.as_second().min(period.end));
-        while start < end {
-            let line_start = if is_hourly { start - start % HOUR_SECONDS } else { period.start };
-            let cut = if is_hourly { end.min(line_start + HOUR_SECONDS) } else { end };
-            let key = (line_start, interval.cluster, interval.meter.clone(), interval.machine_type.clone());
-            *self.quantities.entry(key).or_default() += cut.abs_diff(start) * u64::from(interval.amount);
-            start = cut;
-        }
-        if interval.end.is_none() {
-            let key = (interval.cluster, interval.meter, interval.machine_type);
-            *self.running.entry(key).or_default() += u64::from(interval.amount);
-        }
-        self.cluster_names.insert(interval.cluster, interval.cluster_name);
-    }
-
-    /// Returns each cluster's part of `lines`, most expensive first. With `remaining_seconds`, each has a forecast.
-    fn subtotals(
-        &self,
-        lines: &[StatementLine],
-        prices: &PriceList,
-        remaining_seconds: Option<u64>,
-    ) -> Vec<ClusterCost> {
-        // The amount so far, and the amount that is still to come.
-        let mut amounts = BTreeMap::<ClusterId, (f64, f64)>::new();
-        for line in lines {
-            amounts.entry(line.cluster_id).or_default().0 += line.amount;
-        }
-        if let Some(seconds) = remaining_seconds {
-            for ((cluster, meter, machine_type), amount) in &self.running {
-                amounts.entry(*cluster).or_default().1 +=
-                    prices.amount(meter, machine_type, amount * seconds);
-            }
-        }
-
-        let to_cost = |(cluster_id, (past, future)): (ClusterId, (f64, f64))| ClusterCost {
-            cluster: self.cluster_names.get(&cluster_id).cloned().unwrap_or_default(),
-            cluster_id,
-            total: total([past]),
-            forecast: remaining_seconds.map(|_| total([past, future])),
-        };
-        let mut costs: Vec<ClusterCost> = amounts.into_iter().map(to_cost).collect();
-        costs.sort_by(|left, right| {
-            right.total.total_cmp(&left.total).then_with(|| left.cluster.cmp(&right.cluster))
-        });
-        costs
-    }
-
-    async fn read(
-        state: &LifecycleState,
-        organization: OrgId,
-        only_cluster: Option<ClusterId>,
-        period: &BillingPeriod,
-        is_hourly: bool,
-    ) -> Result<UsageTotals, DbError> {
-        let mut totals = UsageTotals::default();
-        let range = (to_timestamp(period.start), to_timestamp(period.end));
-        let add = |interval: UsageInterval| totals.add(interval, period, is_hourly);
-        state.db.visit_usage(organization, only_cluster, range, add).await?;
-        Ok(totals)
-    }
+/// Converts a meter's quantity to the unit that it is priced in, without rounding.
+pub(crate) fn usage(meter: &str, quantity: u64) -> f64 {
+    quantity as f64 / unit_of(meter).1 / HOUR_SECONDS as f64
 }
 
-/// A quantity of a meter in the terms of the price list.
-struct PricedUsage {
-    description: String,
-    usage: f64,
-    unit: String,
-    unit_price: f64,
-    amount: f64,
+/// Everything besides the time that a price depends on.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct MeteredItem {
+    meter: String,
+    machine_type: String,
+    replicas: u8,
 }
 
-impl PricedUsage {
-    fn new(prices: &PriceList, meter: &str, machine_type: &str, quantity: u64) -> PricedUsage {
-        let name = match meter {
+impl MeteredItem {
+    fn new(meter: &str) -> MeteredItem {
+        MeteredItem { meter: meter.to_owned(), machine_type: String::new(), replicas: 1 }
+    }
+
+    pub(crate) fn of(interval: &UsageInterval) -> MeteredItem {
+        MeteredItem {
+            meter: interval.meter.clone(),
+            machine_type: interval.machine_type.clone(),
+            replicas: interval.replicas,
+        }
+    }
+
+    /// Returns the price of one of the meter's own units for an hour.
+    pub(crate) fn per_hour(&self, prices: &PriceList) -> f64 {
+        prices.per_hour(&self.meter, &self.machine_type, self.replicas).unwrap_or(0.0)
+    }
+
+    fn description(&self) -> String {
+        let name = match self.meter.as_str() {
             meters::ACTIVE => "Control plane, active",
             meters::IDLE => "Control plane, idle",
             meters::HIBERNATED => "Control plane, hibernated",
             meters::UNAVAILABLE => "Control plane, unavailable",
+            meters::DEDICATED_CELL => "Dedicated cells",
             meters::MACHINE => "Machines",
             meters::SPOT_MACHINE => "Spot machines",
             meters::LOAD_BALANCER => "Load balancers",
@@ -174,57 +130,121 @@ impl PricedUsage {
             meters::BACKUP => "Backups",
             newer => newer,
         };
-        let (unit, metered_per_unit) =
-            if meter.ends_with("_mib_seconds") { ("GiB-hours", 1024.0) } else { ("hours", 1.0) };
+        if self.replicas > 1 {
+            format!("{name} ({} replicas)", self.replicas)
+        } else if self.machine_type.is_empty() {
+            name.to_owned()
+        } else {
+            format!("{name} ({})", self.machine_type)
+        }
+    }
 
-        PricedUsage {
-            description: if machine_type.is_empty() {
-                name.to_owned()
-            } else {
-                format!("{name} ({machine_type})")
-            },
-            usage: total([quantity as f64 / metered_per_unit / HOUR_SECONDS as f64]),
+    /// Returns `quantity` in the terms of the price list.
+    fn priced(self, quantity: u64, per_hour: f64) -> EstimateLine {
+        let (unit, metered_per_unit) = unit_of(&self.meter);
+        EstimateLine {
+            description: self.description(),
+            quantity,
+            usage: total([usage(&self.meter, quantity)]),
             unit: unit.to_owned(),
-            unit_price: prices.per_hour(meter, machine_type).unwrap_or(0.0) * metered_per_unit,
-            amount: prices.amount(meter, machine_type, quantity),
+            unit_price: per_hour * metered_per_unit,
+            amount: total([per_hour * quantity as f64 / HOUR_SECONDS as f64]),
+            meter: self.meter,
+            machine_type: self.machine_type,
         }
     }
 }
 
-/// Returns an organization's usage until now, at the prices of the period's month.
-///
-/// # Errors
-/// `Conflict` if an hourly statement would be too long.
-pub fn statement<'a>(
-    state: &'a LifecycleState,
-    organization: &'a Organization,
+/// Identifies a line. A change of prices splits only the lines whose own price changes.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct LineKey<'a> {
+    /// The start of the hour, or of the statement.
+    window_start: i64,
+    cluster: ClusterId,
+    item: MeteredItem,
+    currency: &'a str,
+    /// The price per hour. The bits of a float can be ordered.
+    price_bits: u64,
+}
+
+#[derive(Debug)]
+struct LineUsage {
+    start: i64,
+    end: i64,
+    quantity: u64,
+}
+
+/// Cuts the intervals of one period into lines.
+#[derive(Debug)]
+struct LineCollector<'a> {
     period: BillingPeriod,
     is_hourly: bool,
-) -> BoxFuture<'a, Result<BillingStatement, ApiError>> {
-    Box::pin(async move {
-        let now = state.now();
-        let remaining_seconds = period.remaining_seconds(now);
-        let period = period.until(now);
-        let prices = state.db.price_list(&period.month).await?;
-        let mut totals = UsageTotals::read(state, organization.id, None, &period, is_hourly).await?;
-        let quantities = std::mem::take(&mut totals.quantities);
-        if is_hourly && quantities.len() > MAX_HOURLY_LINES {
-            return Err(ApiError::Conflict(format!(
-                "the hourly statement has more than {MAX_HOURLY_LINES} lines; request one day at a time"
-            )));
+    /// The statement's currency. Free usage is listed in it.
+    currency: &'a str,
+    spans: Vec<(i64, i64, &'a PriceList)>,
+    lines: BTreeMap<LineKey<'a>, LineUsage>,
+    cluster_names: HashMap<ClusterId, String>,
+}
+
+impl LineCollector<'_> {
+    fn is_too_long(&self) -> bool {
+        self.is_hourly && self.lines.len() > MAX_HOURLY_LINES
+    }
+
+    fn add(&mut self, interval: UsageInterval) {
+        if self.is_too_long() {
+            return;
         }
 
+        let item = MeteredItem::of(&interval);
+        for &(span_start, span_end, prices) in &self.spans {
+            let per_hour = item.per_hour(prices);
+            let currency = if per_hour == 0.0 { self.currency } else { prices.currency.as_str() };
+            let (mut start, end) = BillingPeriod { start: span_start, end: span_end }.overlap(&interval);
+            while start < end {
+                let window_start =
+                    if self.is_hourly { start - start % HOUR_SECONDS } else { self.period.start };
+                let window_end =
+                    if self.is_hourly { span_end.min(window_start + HOUR_SECONDS) } else { span_end };
+                let line_start = window_start.max(span_start);
+                let cut = end.min(window_end);
+
+                let key = LineKey {
+                    window_start,
+                    cluster: interval.cluster,
+                    item: item.clone(),
+                    currency,
+                    price_bits: per_hour.to_bits(),
+                };
+                let line =
+                    self.lines.entry(key).or_insert(LineUsage { start: line_start, end: cut, quantity: 0 });
+                line.start = line.start.min(line_start);
+                line.end = line.end.max(window_end);
+                line.quantity += cut.abs_diff(start) * u64::from(interval.amount);
+                start = cut;
+            }
+        }
+        self.cluster_names.insert(interval.cluster, interval.cluster_name);
+    }
+
+    fn name_of(&self, cluster: ClusterId) -> String {
+        self.cluster_names.get(&cluster).cloned().unwrap_or_default()
+    }
+
+    fn take_lines(&mut self) -> Vec<StatementLine> {
         let mut lines = Vec::new();
-        for ((start, cluster_id, meter, machine_type), quantity) in quantities {
-            let PricedUsage { description, usage, unit, unit_price, amount } =
-                PricedUsage::new(&prices, &meter, &machine_type, quantity);
-            let start = to_timestamp(start);
-            let cluster = totals.cluster_names.get(&cluster_id).cloned().unwrap_or_default();
+        for (key, line) in std::mem::take(&mut self.lines) {
+            let replicas = Some(key.item.replicas).filter(|replicas| *replicas > 1);
+            let EstimateLine { meter, machine_type, quantity, description, usage, unit, unit_price, amount } =
+                key.item.priced(line.quantity, f64::from_bits(key.price_bits));
             lines.push(StatementLine {
-                start,
-                cluster,
-                cluster_id,
+                start: to_timestamp(line.start),
+                end: to_timestamp(line.end),
+                cluster: self.name_of(key.cluster),
+                cluster_id: key.cluster,
+                currency: key.currency.to_owned(),
                 meter,
+                replicas,
                 machine_type,
                 quantity,
                 description,
@@ -235,17 +255,136 @@ pub fn statement<'a>(
             });
         }
 
-        let clusters = totals.subtotals(&lines, &prices, remaining_seconds);
-        Ok(BillingStatement {
-            organization: organization.name.to_string(),
-            start: to_timestamp(period.start),
-            end: to_timestamp(period.end),
-            forecast: remaining_seconds.map(|_| total(clusters.iter().filter_map(|cost| cost.forecast))),
-            clusters,
-            currency: prices.currency,
-            total: total(lines.iter().map(|line| line.amount)),
-            lines,
-        })
+        if !self.is_hourly {
+            lines.sort_by(|left, right| {
+                let by_currency = self.rank(&left.currency).cmp(&self.rank(&right.currency));
+                by_currency.then(right.amount.total_cmp(&left.amount))
+            });
+        }
+        lines
+    }
+
+    /// Orders currencies, with that of the statement first.
+    fn rank<'c>(&self, currency: &'c str) -> (bool, &'c str) {
+        (currency != self.currency, currency)
+    }
+}
+
+/// An amount so far, and the amount that the rest of the month is expected to add.
+#[derive(Debug, Clone, Copy, Default)]
+struct Subtotal {
+    past: f64,
+    future: f64,
+}
+
+impl Subtotal {
+    fn forecast(self) -> f64 {
+        total([self.past, self.future])
+    }
+}
+
+/// Returns an organization's usage until now, and its cost.
+///
+/// # Errors
+/// `Conflict` if an hourly statement would be too long.
+pub fn statement<'a>(
+    state: &'a LifecycleState,
+    organization: &'a Organization,
+    period: BillingPeriod,
+    is_hourly: bool,
+) -> BoxFuture<'a, Result<BillingStatement, ApiError>> {
+    Box::pin(async move {
+        read(state, &mut PriceCache::default(), organization, period, state.now(), is_hourly).await
+    })
+}
+
+pub(crate) async fn read(
+    state: &LifecycleState,
+    cache: &mut PriceCache,
+    organization: &Organization,
+    whole: BillingPeriod,
+    now: Timestamp,
+    is_hourly: bool,
+) -> Result<BillingStatement, ApiError> {
+    let period = whole.until(now);
+    let timeline = state.db.price_timeline(cache, organization.id, to_timestamp(period.start)).await?;
+    let currency = timeline.at(period.end.min(whole.end - 1)).currency.as_str();
+    let mut collector = LineCollector {
+        period,
+        is_hourly,
+        currency,
+        spans: timeline.spans(period.start, period.end),
+        lines: BTreeMap::new(),
+        cluster_names: HashMap::new(),
+    };
+
+    // Early in a month, the forecast also needs the end of the previous one.
+    let mut recent = whole.is_current_month(now).then(|| RecentUsage::new(period.end));
+    let since =
+        if recent.is_some() { period.start.min(period.end - forecast::WINDOW_SECONDS) } else { period.start };
+    let visit = |interval: UsageInterval| {
+        if let Some(recent) = &mut recent {
+            recent.add(&interval);
+        }
+        collector.add(interval);
+    };
+    // An interval that has begun in this second has no usage yet, but shows that its cluster is running.
+    let range = (to_timestamp(since), to_timestamp(period.end + 1));
+    state.db.visit_usage(organization.id, None, range, visit).await?;
+    if collector.is_too_long() {
+        return Err(ApiError::Conflict(format!(
+            "the hourly statement has more than {MAX_HOURLY_LINES} lines; request one day at a time"
+        )));
+    }
+
+    let lines = collector.take_lines();
+    let remaining = recent.as_ref().and_then(|recent| recent.remaining_costs(&timeline, whole.end));
+    let has_forecast = remaining.is_some();
+    let mut subtotals = BTreeMap::<(ClusterId, String), Subtotal>::new();
+    for line in &lines {
+        subtotals.entry((line.cluster_id, line.currency.clone())).or_default().past += line.amount;
+    }
+    for (key, future) in remaining.into_iter().flatten() {
+        subtotals.entry(key).or_default().future = future;
+    }
+
+    let mut totals = BTreeMap::<String, Subtotal>::new();
+    let mut clusters = Vec::new();
+    for ((cluster_id, currency), subtotal) in subtotals {
+        let sum = totals.entry(currency.clone()).or_default();
+        sum.past += subtotal.past;
+        sum.future += subtotal.future;
+
+        let is_predictable = recent.as_ref().is_some_and(|recent| recent.is_predictable(cluster_id));
+        clusters.push(ClusterCost {
+            cluster: collector.name_of(cluster_id),
+            cluster_id,
+            currency,
+            total: total([subtotal.past]),
+            forecast: is_predictable.then(|| subtotal.forecast()),
+        });
+    }
+    clusters.sort_by(|left, right| {
+        let by_currency = collector.rank(&left.currency).cmp(&collector.rank(&right.currency));
+        by_currency.then(right.total.total_cmp(&left.total)).then_with(|| left.cluster.cmp(&right.cluster))
+    });
+
+    let main = totals.remove(currency).unwrap_or_default();
+    let others = totals.into_iter().map(|(currency, sum)| CurrencyTotal {
+        currency,
+        total: total([sum.past]),
+        forecast: has_forecast.then(|| sum.forecast()),
+    });
+    Ok(BillingStatement {
+        organization: organization.name.to_string(),
+        start: to_timestamp(period.start),
+        end: to_timestamp(period.end),
+        currency: currency.to_owned(),
+        lines,
+        total: total([main.past]),
+        forecast: has_forecast.then(|| main.forecast()),
+        other_currencies: others.collect(),
+        clusters,
     })
 }
 
@@ -257,13 +396,20 @@ pub async fn availability(
     period: BillingPeriod,
 ) -> Result<ClusterAvailability, DbError> {
     let period = period.until(state.now());
-    let totals = UsageTotals::read(state, organization, Some(cluster), &period, false).await?;
-    let sum = |names: &[&str]| -> u64 {
-        let lines = totals.quantities.iter().filter(|((_, _, meter, _), _)| names.contains(&meter.as_str()));
-        lines.map(|(_, seconds)| seconds).sum()
+    let mut total_seconds = 0;
+    let mut unavailable_seconds = 0;
+    let add = |interval: UsageInterval| {
+        let (start, end) = period.overlap(&interval);
+        match interval.meter.as_str() {
+            meters::ACTIVE | meters::IDLE | meters::HIBERNATED => total_seconds += end.abs_diff(start),
+            meters::UNAVAILABLE => unavailable_seconds += end.abs_diff(start),
+            _ => {}
+        }
     };
-    let total_seconds = sum(&[meters::ACTIVE, meters::IDLE, meters::HIBERNATED]);
-    let unavailable_seconds = sum(&[meters::UNAVAILABLE]).min(total_seconds);
+    let range = (to_timestamp(period.start), to_timestamp(period.end));
+    state.db.visit_usage(organization, Some(cluster), range, add).await?;
+
+    let unavailable_seconds = unavailable_seconds.min(total_seconds);
     let percent = 100.0 - 100.0 * unavailable_seconds as f64 / total_seconds.max(1) as f64;
     Ok(ClusterAvailability { total_seconds, unavailable_seconds, percent })
 }
@@ -271,36 +417,36 @@ pub async fn availability(
 /// Returns the monthly cost of the described cluster. `configs` has the parsed `config` of each of its pools.
 pub fn estimate<'a>(
     state: &'a LifecycleState,
+    organization: OrgId,
     request: &'a CreateEstimate,
     configs: &'a [fleet_model::NodePoolConfig],
 ) -> BoxFuture<'a, Result<CostEstimate, ApiError>> {
     Box::pin(async move {
-        let prices = state.db.price_list(&current_month(state)).await?;
+        let prices = state.db.current_prices(organization, state.now()).await?;
+        let replicas = match request.replicas {
+            Some(replicas) => replicas,
+            None => {
+                placement::default_replicas(state, &state.db.organization_shard(organization).await?.shard)
+                    .await?
+            }
+        };
         let mut errors = FieldErrors::default();
+        errors.check("/replicas", check_replicas(replicas));
         let mut lines = Vec::new();
 
-        let mut add = |field: &str, meter: &str, machine_type: String, count: u32, units: u64| {
+        let mut add = |field: &str, item: MeteredItem, count: u32, units: u64| {
             if count > MAX_ESTIMATED_AMOUNT {
                 errors.check::<(), _>(field, Err(format!("must be at most {MAX_ESTIMATED_AMOUNT}")));
             } else if count > 0 {
-                let quantity = u64::from(count) * units * ESTIMATED_SECONDS;
-                let PricedUsage { description, usage, unit, unit_price, amount } =
-                    PricedUsage::new(&prices, meter, &machine_type, quantity);
-                let meter = meter.to_owned();
-                lines.push(EstimateLine {
-                    meter,
-                    machine_type,
-                    quantity,
-                    description,
-                    usage,
-                    unit,
-                    unit_price,
-                    amount,
-                });
+                let per_hour = item.per_hour(&prices);
+                lines.push(item.priced(u64::from(count) * units * ESTIMATED_SECONDS, per_hour));
             }
         };
 
-        add("", meters::ACTIVE, String::new(), 1, 1);
+        add("", MeteredItem { replicas, ..MeteredItem::new(meters::ACTIVE) }, 1, 1);
+        if request.isolation == Some(Isolation::Dedicated) {
+            add("", MeteredItem::new(meters::DEDICATED_CELL), replicas.into(), 1);
+        }
         for (index, (pool, config)) in request.node_pools.iter().zip(configs).enumerate() {
             let machine_type = state.db.machine_type_name("", &pool.machine_type);
             let is_spot = config.capacity_type == Some(fleet_model::CapacityType::Spot);
@@ -308,37 +454,26 @@ pub fn estimate<'a>(
             // A size that is too large is refused even if the autoscaler's limit replaces it.
             let size =
                 if pool.size > MAX_ESTIMATED_AMOUNT { pool.size } else { config.size_limits(pool.size).1 };
-            add(&format!("/node_pools/{index}/size"), meter, machine_type, size, 1);
+            add(
+                &format!("/node_pools/{index}/size"),
+                MeteredItem { machine_type, ..MeteredItem::new(meter) },
+                size,
+                1,
+            );
         }
 
-        add("/load_balancers", meters::LOAD_BALANCER, String::new(), request.load_balancers, 1);
-        add("/volume_gib", meters::VOLUME, String::new(), request.volume_gib, 1024);
-        add("/snapshot_gib", meters::SNAPSHOT, String::new(), request.snapshot_gib, 1024);
-        add("/backup_gib", meters::BACKUP, String::new(), request.backup_gib, 1024);
+        add("/load_balancers", MeteredItem::new(meters::LOAD_BALANCER), request.load_balancers, 1);
+        add("/volume_gib", MeteredItem::new(meters::VOLUME), request.volume_gib, 1024);
+        add("/snapshot_gib", MeteredItem::new(meters::SNAPSHOT), request.snapshot_gib, 1024);
+        add("/backup_gib", MeteredItem::new(meters::BACKUP), request.backup_gib, 1024);
 
-        errors.into_result()?;
+        errors.into_unusable(|field| field == "/replicas")?;
         Ok(CostEstimate {
             currency: prices.currency,
             total: total(lines.iter().map(|line| line.amount)),
             lines,
         })
     })
-}
-
-/// Applies a merge patch to the prices of the current and all later months. Earlier statements do not change.
-pub async fn patch_prices(state: &LifecycleState, patch: &serde_json::Value) -> Result<PriceList, ApiError> {
-    let apply = |prices: &mut PriceList| -> Result<(), ApiError> {
-        *prices = fleet_model::merge_patch::patched(&*prices, patch)?;
-        let mut errors = FieldErrors::default();
-        errors.add_nested("", prices.validate());
-        errors.into_result()
-    };
-    let month = current_month(state);
-    let inherited = state.db.price_list(&month).await?;
-    documents::create(state, DocumentOwner::Fleet, &month, inherited, true).await?;
-    let prices = documents::update(state, DocumentOwner::Fleet, &month, apply).await?;
-    cloud::publish_prices(state).await?;
-    Ok(prices)
 }
 
 #[cfg(test)]

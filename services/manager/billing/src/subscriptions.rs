@@ -35,7 +35,7 @@ pub async fn update_subscription(
         if after.plan != before.plan && state.db.plan(after.plan.as_str()).await?.is_none() {
             return Err(ApiError::Conflict(format!("the fleet has no plan named {}", after.plan)));
         }
-        match state.db.replace_subscription(organization, &before, &after).await {
+        match state.db.replace_subscription(organization, &before, &after, state.now()).await {
             Ok(true) => {
                 state.request_rates.reload();
                 state.parties.forget(organization);

@@ -33,6 +33,14 @@ impl UsageLevel {
     pub fn control_plane(meter: &'static str) -> UsageLevel {
         UsageLevel { resource: "control_plane", meter, amount: 1, since: None }
     }
+    pub fn dedicated_cells(count: u8) -> UsageLevel {
+        UsageLevel {
+            resource: "dedicated_cells",
+            meter: meters::DEDICATED_CELL,
+            amount: count.into(),
+            since: None,
+        }
+    }
     pub fn downtime(is_down: bool) -> UsageLevel {
         UsageLevel { resource: "downtime", meter: meters::UNAVAILABLE, amount: is_down.into(), since: None }
     }
@@ -68,6 +76,8 @@ pub struct UsageInterval {
     pub resource: String,
     pub meter: String,
     pub machine_type: String,
+    /// The replicas of a control plane. 1 for other resources.
+    pub replicas: u8,
     pub amount: u32,
     pub start: Timestamp,
     pub end: Option<Timestamp>,
@@ -79,6 +89,7 @@ from_row!(UsageInterval {
     resource,
     meter,
     machine_type,
+    replicas,
     amount,
     start: "start_ms",
     end: "end_ms",
@@ -109,11 +120,11 @@ async fn read_lifetime(tx: &mut DbTransaction, cluster: ClusterId) -> Result<Opt
 /// Opens an interval for the control plane unless one is open. A cluster's first interval starts at its creation.
 pub(crate) fn start_metering(cluster: ClusterId, now: Timestamp) -> SqlStatement {
     let insert = sql("INSERT INTO usage_intervals
-             (cluster_id, resource, start_ms, organization_id, cluster_name, meter, machine_type, amount)
+             (cluster_id, resource, start_ms, organization_id, cluster_name, meter, machine_type, amount, replicas)
          SELECT id, 'control_plane',
              CASE WHEN EXISTS (SELECT 1 FROM usage_intervals WHERE cluster_id = $1 AND resource = 'control_plane')
                  THEN $2 ELSE created_ms END,
-             organization_id, COALESCE(deleted_name, name), $3, '', 1
+             organization_id, COALESCE(deleted_name, name), $3, '', 1, replicas
          FROM clusters WHERE id = $1 AND NOT EXISTS
              (SELECT 1 FROM usage_intervals WHERE cluster_id = $1 AND resource = 'control_plane' AND end_ms IS NULL)
          ON CONFLICT DO NOTHING");
@@ -137,8 +148,10 @@ pub(crate) async fn set_level(
     tx.run(keyed(end)).await?;
     if level.amount > 0 {
         let insert = "INSERT INTO usage_intervals
-                 (cluster_id, resource, start_ms, organization_id, cluster_name, meter, machine_type, amount)
-             SELECT id, $2, $3, organization_id, COALESCE(deleted_name, name), $4, '', $5 FROM clusters WHERE id = $1";
+                 (cluster_id, resource, start_ms, organization_id, cluster_name, meter, machine_type, amount, replicas)
+             SELECT id, $2, $3, organization_id, COALESCE(deleted_name, name), $4, '', $5,
+                 CASE WHEN $2 = 'control_plane' THEN replicas ELSE 1 END
+             FROM clusters WHERE id = $1";
         tx.run(keyed(insert).bind(level.meter).bind(level.amount)).await?;
     }
     Ok(())
@@ -155,13 +168,14 @@ pub(crate) async fn record_deletion(
     tx.run(end_level(cluster, "downtime", at)).await.map(drop)
 }
 
-/// Ends the usage of a deleted cluster's control plane and backup. The caller holds the organization's lock.
+/// Ends the usage of a deleted cluster's control plane, dedicated cells and backup. The caller holds the organization's lock.
 pub(crate) async fn stop_metering(
     tx: &mut DbTransaction,
     cluster: ClusterId,
     at: Timestamp,
 ) -> Result<(), DbError> {
     set_level(tx, cluster, UsageLevel { amount: 0, ..UsageLevel::control_plane(meters::ACTIVE) }, at).await?;
+    tx.run(end_level(cluster, "dedicated_cells", at)).await?;
     tx.run(end_level(cluster, "backup", at)).await.map(drop)
 }
 
@@ -278,6 +292,7 @@ impl ManagerDb {
                 tx.run(end_level(*cluster, "downtime", deleted_at)).await?;
                 if lifetime.is_stopped {
                     tx.run(end_level(*cluster, "control_plane", deleted_at)).await?;
+                    tx.run(end_level(*cluster, "dedicated_cells", deleted_at)).await?;
                     tx.run(end_level(*cluster, "backup", deleted_at)).await?;
                 }
                 continue;

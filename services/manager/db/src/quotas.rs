@@ -9,8 +9,9 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use base_clock::Timestamp;
 use base_ids::{ClusterId, NodePoolId, OrgId};
-use fleet_model::billing::{BalancerDemand, PriceList};
+use fleet_model::billing::BalancerDemand;
 use fleet_model::plan::{BillingPlan, OrganizationUsage, PlanLimits, Subscription, find_machine_type};
 use fleet_model::{MachineType, merge_patch};
 use parking_lot::RwLock;
@@ -31,13 +32,6 @@ impl Document for BillingPlan {
 impl Document for Subscription {
     const KIND: &'static str = "subscription";
     const MAX_PER_OWNER: i64 = 1;
-}
-
-/// Its name is the first month to which it applies.
-impl Document for PriceList {
-    const KIND: &'static str = "price list";
-    /// A change in every month of a century.
-    const MAX_PER_OWNER: i64 = 1200;
 }
 
 /// The machine types that the cells last reported.
@@ -222,6 +216,7 @@ impl ManagerDb {
         organization: OrgId,
         before: &Subscription,
         after: &Subscription,
+        now: Timestamp,
     ) -> Result<bool, DbError> {
         let mut tx = self.begin().await?;
         lock_organization(&mut tx, organization).await?;
@@ -237,24 +232,16 @@ impl ManagerDb {
         );
         tx.run(upsert.bind(Subscription::KIND).bind(organization).bind(content)).await?;
 
-        if after.plan != before.plan
-            && let Some(shard) = super::shards::plan_shard(&mut tx, &after.plan).await?
-        {
-            tx.run(super::shards::change_shard(organization, &shard)).await?;
+        if after.plan != before.plan {
+            tx.run(super::prices::end_plan(organization, &before.plan, now)).await?;
+            if let Some(shard) = super::shards::plan_shard(&mut tx, &after.plan).await? {
+                tx.run(super::shards::change_shard(organization, &shard)).await?;
+            }
         }
         let bump = sql("UPDATE clusters SET generation = generation + 1
              WHERE organization_id = $1 AND state <> 'deleting' AND deleted_ms IS NULL");
         tx.run(bump.bind(organization)).await?;
         tx.commit().await.map(|()| true)
-    }
-
-    /// Returns the price list that applies to `month`, such as `2026-12`.
-    pub async fn price_list(&self, month: &str) -> Result<PriceList, DbError> {
-        let select = sql("SELECT content FROM documents WHERE kind = $1 AND owner = 'fleet' AND title <= $2
-             ORDER BY title DESC LIMIT 1");
-        let stored: Option<ContentRow<PriceList>> =
-            self.one(select.bind(PriceList::KIND).bind(month)).await?;
-        Ok(stored.map(|row| row.0).unwrap_or_default())
     }
 
     pub async fn organization_usage(&self, organization: OrgId) -> Result<OrganizationUsage, DbError> {

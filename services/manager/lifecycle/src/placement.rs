@@ -32,7 +32,7 @@ pub async fn shard_cells(state: &LifecycleState, shard: &ShardName) -> Result<Ve
 }
 
 /// Returns the number of replicas for a cluster that requests none.
-pub(crate) async fn default_replicas(state: &LifecycleState, shard: &ShardName) -> Result<u8, DbError> {
+pub async fn default_replicas(state: &LifecycleState, shard: &ShardName) -> Result<u8, DbError> {
     if let Some(replicas) = state.settings().clusters.default_replicas {
         return Ok(replicas);
     }

@@ -6,7 +6,7 @@ use crate::schema::Attribute;
 
 pub const PLAN: RestResource = RestResource {
     type_name: "roadstead_plan",
-    description: "A set of limits for organizations. It requires the operator role. For the built-in plan \
+    description: "A set of limits and prices for organizations. It requires the operator role. For the built-in plan \
      `sign-up`, set every limit, because an unset one has a built-in value. Import it as `NAME`.",
     path: "/api/v1/fleet/plans/{name}",
     attributes: plan_attributes,
@@ -22,10 +22,14 @@ pub const SUBSCRIPTION: RestResource = RestResource {
 
 pub const PRICE_LIST: RestResource = RestResource {
     type_name: "roadstead_price_list",
-    description: "The fleet's prices for the current and later months. It requires the operator role. An unset price \
-     is zero. Import it with any ID.",
+    description: "The prices of all plans that have none of their own. It requires the operator role. An unset price \
+     is zero. Past usage keeps its prices. Import it with any ID.",
     path: "/api/v1/fleet/prices",
-    attributes: price_attributes,
+    attributes: || {
+        price_attributes(
+            Attribute::text("currency", "An ISO 4217 code. The default is `USD`.").optional_computed(),
+        )
+    },
 };
 
 fn plan_attributes() -> Vec<Attribute> {
@@ -55,6 +59,11 @@ fn plan_attributes() -> Vec<Attribute> {
         Attribute::single("limits", "The limits of each organization. An unset one does not apply.", limits),
         Attribute::text("shard", "The shard to which an organization moves when it gets this plan.")
             .with_validator(checks::name),
+        Attribute::single(
+            "prices",
+            "The plan's own prices, in which an unset one is zero. Without them, `roadstead_price_list` applies.",
+            price_attributes(Attribute::text("currency", "An ISO 4217 code.").required()),
+        ),
     ]
 }
 
@@ -70,7 +79,7 @@ fn subscription_attributes() -> Vec<Attribute> {
     ]
 }
 
-fn price_attributes() -> Vec<Attribute> {
+fn price_attributes(currency: Attribute) -> Vec<Attribute> {
     let machine_type = vec![
         Attribute::text("name", "Name of the machine type.").required(),
         Attribute::number("machine_hour", "Price of one machine for an hour.").required(),
@@ -81,13 +90,24 @@ fn price_attributes() -> Vec<Attribute> {
     ];
 
     vec![
-        Attribute::text("currency", "An ISO 4217 code. The default is `USD`.").optional_computed(),
+        currency,
+        Attribute::text(
+            "start_date",
+            "The day in UTC from which the prices apply, such as `2030-01-01`. They never apply before they are saved.",
+        ),
         Attribute::number("control_plane_active_hour", "Price of an active control plane for an hour."),
         Attribute::number("control_plane_idle_hour", "Price of an idle control plane for an hour."),
         Attribute::number(
             "control_plane_hibernated_hour",
             "Price of a hibernated control plane for an hour.",
         ),
+        Attribute::number(
+            "replicated_active_hour",
+            "Price of an active control plane with three or five replicas. Defaults to that of one replica.",
+        ),
+        Attribute::number("replicated_idle_hour", "The same for an idle control plane."),
+        Attribute::number("replicated_hibernated_hour", "The same for a hibernated control plane."),
+        Attribute::number("dedicated_cell_hour", "Additional price of each dedicated cell for an hour."),
         Attribute::number(
             "machine_hour",
             "Price for an hour of a machine whose type has no price of its own.",

@@ -44,20 +44,51 @@ pub enum BillingCommand {
         #[command(flatten)]
         output_args: OutputArgs,
     },
-    /// Show the price list
+    /// Show the organization's prices, and their next change
     #[command(after_help = examples(&["roadstead billing prices"]))]
-    Prices(OutputArgs),
+    Prices {
+        #[command(flatten)]
+        org_args: OrgArgs,
+        #[command(flatten)]
+        output_args: OutputArgs,
+    },
 }
 
 #[derive(Debug, Subcommand)]
 pub enum PricesCommand {
-    /// Change prices from the current month on. `roadstead billing prices` shows them
-    #[command(after_help = examples(&["roadstead fleet prices update --set control_plane_active_hour=0.1"]))]
+    /// Show the latest prices, which may not have started yet
+    #[command(after_help = examples(&["roadstead fleet prices get --plan team"]))]
+    Get {
+        /// Plan whose prices to show. Default: the prices of all plans that have none of their own
+        #[arg(long, value_name = "NAME")]
+        plan: Option<Slug>,
+        #[command(flatten)]
+        output_args: OutputArgs,
+    },
+    /// Change prices, at once or from a date on. Past usage keeps its prices
+    #[command(after_help = examples(&[
+        "roadstead fleet prices update --set control_plane_active_hour=0.1",
+        "roadstead fleet prices update --plan team --set start_date=2030-01-01 --set replicated_active_hour=0.25",
+    ]))]
     Update {
+        /// Plan whose prices to change. They begin as a copy of the default prices, which change without this option
+        #[arg(long, value_name = "NAME")]
+        plan: Option<Slug>,
         #[command(flatten)]
         changes: SettingsPatchArgs,
         #[command(flatten)]
         output_args: OutputArgs,
+    },
+}
+
+#[derive(Debug, Subcommand)]
+pub enum ChargesCommand {
+    /// Print all organizations' charges of one month, as CSV in the FOCUS format
+    #[command(after_help = examples(&["roadstead fleet charges export --month 2026-11"]))]
+    Export {
+        /// Month in UTC
+        #[arg(long, value_name = "YYYY-MM")]
+        month: String,
     },
 }
 
@@ -83,6 +114,9 @@ pub enum PlanCommand {
         /// Let an organization that gets the plan stay in its shard
         #[arg(long, conflicts_with = "shard")]
         no_shard: bool,
+        /// End the plan's own prices, so that the default prices apply from now on
+        #[arg(long)]
+        default_prices: bool,
         #[command(flatten)]
         output_args: OutputArgs,
     },
@@ -96,6 +130,12 @@ pub enum PlanCommand {
 
 #[derive(Debug, Args)]
 pub struct EstimateArgs {
+    /// Number of control plane replicas: 1, 3 or 5. Default: that of a new cluster
+    #[arg(long, value_name = "NUMBER")]
+    pub replicas: Option<u8>,
+    /// Add a dedicated cell for each replica
+    #[arg(long)]
+    pub dedicated: bool,
     /// Machines of one node pool. Without a type, the provider's default applies. May be repeated
     #[arg(long, value_parser = parse_machines, value_name = "[TYPE=]NUMBER")]
     pub machines: Vec<EstimatedNodePool>,

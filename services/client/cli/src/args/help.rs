@@ -54,8 +54,11 @@ const SECTIONS: &[(&str, &[Section])] = &[
         "roadstead fleet",
         &[
             ("Health", &["status", "audit", "support-bundle"]),
-            ("Tenants", &["org", "cluster", "grant", "sign-up", "recover-account"]),
-            ("What tenants are offered", &["plan", "prices", "addon", "cloud-provider", "cloud-orphans"]),
+            ("Tenants", &["search", "org", "clusters", "cluster", "grant", "sign-up", "recover-account"]),
+            (
+                "What tenants are offered",
+                &["plan", "prices", "charges", "addon", "cloud-provider", "cloud-orphans"],
+            ),
             (
                 "Members and operators",
                 &["init", "members", "token", "remove", "shards", "rebalance", "operator"],

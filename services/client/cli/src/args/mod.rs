@@ -41,7 +41,7 @@ pub mod webhooks;
 
 pub use access::{AccessCommand, GrantCommand, KubeconfigArgs};
 pub use backup::{BackupArgs, BackupCommand, PreviewArgs};
-pub use billing::{BillingCommand, EstimateArgs, PlanCommand, PricesCommand, StatementArgs};
+pub use billing::{BillingCommand, ChargesCommand, EstimateArgs, PlanCommand, PricesCommand, StatementArgs};
 pub use cell::{CellArgs, CellCommand};
 pub use cluster::{
     ClusterCommand, CreateClusterArgs, DeleteClusterArgs, JoinTokenCommand, ReceiptCommand, UpdateClusterArgs,

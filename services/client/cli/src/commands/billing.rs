@@ -1,17 +1,22 @@
-//! `roadstead billing`, `roadstead fleet plan` and `roadstead fleet prices`.
+//! `roadstead billing`, `roadstead fleet plan`, `roadstead fleet prices` and `roadstead fleet charges`.
 
 use anyhow::Result;
+use base_ids::Slug;
 use client_rest::ManagerClient;
 use fleet_model::billing::{
-    BillingStatement, ClusterAvailability, CreateEstimate, EstimateLine, StatementLine,
+    BillingStatement, ClusterAvailability, CreateEstimate, StatementLine, currency_decimals,
 };
+use fleet_model::isolation::Isolation;
 use fleet_model::plan::{BillingPlan, OrganizationQuota, Subscription};
 use jiff::Timestamp;
-use serde_json::json;
+use serde_json::{Value, json};
 
-use super::settings::{SETTING_COLUMNS, to_change, to_patch, to_rows};
+use super::settings::{SETTING_COLUMNS, overlay, to_change, to_patch, to_rows};
 use super::{FleetSession, connect};
-use crate::args::{BillingCommand, ConnectionArgs, EstimateArgs, PlanCommand, PricesCommand, StatementArgs};
+use crate::args::{
+    BillingCommand, ChargesCommand, ConnectionArgs, EstimateArgs, OutputFormat, PlanCommand, PricesCommand,
+    StatementArgs,
+};
 use crate::output::{
     TableColumns, format_duration, print, print_document, print_fields, print_line, print_list, print_one,
     print_raw, print_result,
@@ -24,13 +29,14 @@ const QUOTA_COLUMNS: TableColumns<OrganizationQuota> = TableColumns {
 };
 
 const PLAN_COLUMNS: TableColumns<BillingPlan> = TableColumns {
-    names: &["NAME", "SHARD", "LIMITS"],
+    names: &["NAME", "SHARD", "PRICES", "LIMITS"],
     optional: &[],
     row: |plan| {
         let quotas = plan.limits.quotas(Default::default()).into_iter();
         let limits: Vec<String> =
             quotas.filter_map(|quota| Some(format!("{}={}", quota.name, quota.limit?))).collect();
-        vec![plan.name.to_string(), or_dash(plan.shard.as_ref()), limits.join(" ")]
+        let prices = if plan.prices.is_some() { "own" } else { "default" };
+        vec![plan.name.to_string(), or_dash(plan.shard.as_ref()), prices.to_owned(), limits.join(" ")]
     },
 };
 
@@ -42,11 +48,8 @@ const SUBSCRIPTION_COLUMNS: TableColumns<Subscription> = TableColumns {
     },
 };
 
-const ESTIMATE_COLUMNS: TableColumns<EstimateLine> = TableColumns {
-    names: &["ITEM", "USAGE", "UNIT PRICE", "AMOUNT"],
-    optional: &[],
-    row: |line| item_cells(&line.description, line.usage, &line.unit, line.unit_price, line.amount),
-};
+const ESTIMATE_COLUMNS: TableColumns<Vec<String>> =
+    TableColumns { names: &["ITEM", "USAGE", "UNIT PRICE", "AMOUNT"], optional: &[], row: Clone::clone };
 
 const STATEMENT_COLUMNS: TableColumns<Vec<String>> = TableColumns {
     names: &["CLUSTER AND ITEM", "USAGE", "UNIT PRICE", "AMOUNT"],
@@ -58,8 +61,8 @@ const HOURLY_COLUMNS: TableColumns<StatementLine> = TableColumns {
     names: &["HOUR", "CLUSTER", "ITEM", "USAGE", "UNIT PRICE", "AMOUNT"],
     optional: &["UNIT PRICE"],
     row: |line| {
-        let mut row = vec![format!("{:.0}", line.start), line.cluster.clone()];
-        row.extend(item_cells(&line.description, line.usage, &line.unit, line.unit_price, line.amount));
+        let mut row = vec![format!("{:.0}", line.start), line.cluster.clone(), line.description.clone()];
+        row.extend(line_cells(line));
         row
     },
 };
@@ -73,19 +76,35 @@ const AVAILABILITY_COLUMNS: TableColumns<ClusterAvailability> = TableColumns {
     },
 };
 
-fn item_cells(description: &str, usage: f64, unit: &str, unit_price: f64, amount: f64) -> Vec<String> {
-    // A price has all its decimals, and at least two.
+/// Returns the cells for a usage, its price and its amount.
+fn cost_cells(usage: f64, unit: &str, unit_price: f64, amount: f64, currency: &str) -> [String; 3] {
+    // A price has all its decimals, and at least those of its currency.
+    let decimals = currency_decimals(currency);
     let price = match unit_price.to_string() {
         _ if unit_price == 0.0 => "free".to_owned(),
-        exact if exact.split_once('.').is_some_and(|(_, decimals)| decimals.len() > 2) => exact,
-        _ => format!("{unit_price:.2}"),
+        exact if exact.split_once('.').is_some_and(|(_, digits)| digits.len() > decimals) => exact,
+        _ => format!("{unit_price:.decimals$}"),
     };
-    vec![description.to_owned(), format!("{} {unit}", two_decimals(usage)), price, two_decimals(amount)]
+    [format!("{} {unit}", rounded(usage, 2)), price, money(amount, currency)]
 }
 
-/// Rounds for people, but never shows something as nothing.
-fn two_decimals(number: f64) -> String {
-    if number > 0.0 && number < 0.005 { "<0.01".to_owned() } else { format!("{number:.2}") }
+fn line_cells(line: &StatementLine) -> [String; 3] {
+    cost_cells(line.usage, &line.unit, line.unit_price, line.amount, &line.currency)
+}
+
+/// Rounds half up, as the console does, but never shows something as nothing.
+fn rounded(number: f64, decimals: usize) -> String {
+    let scale = 10_f64.powi(decimals as i32);
+    let units = (number * scale).round();
+    if number > 0.0 && units == 0.0 {
+        format!("<{:.decimals$}", 1.0 / scale)
+    } else {
+        format!("{:.decimals$}", units / scale)
+    }
+}
+
+fn money(amount: f64, currency: &str) -> String {
+    format!("{} {currency}", rounded(amount, currency_decimals(currency)))
 }
 
 fn or_dash(value: Option<impl ToString>) -> String {
@@ -113,17 +132,73 @@ pub async fn billing(connection: &ConnectionArgs, command: BillingCommand) -> Re
             let subscription = client.subscription(&fleet.org(&org_args).await?).await?;
             print_one(output_args.output, &subscription, &SUBSCRIPTION_COLUMNS)
         }
-        BillingCommand::Prices(output_args) => {
-            let prices = client.prices().await?;
-            print(output_args.output, &prices, &to_rows("", &prices), &SETTING_COLUMNS)
+        BillingCommand::Prices { org_args, output_args } => {
+            let prices = client.organization_prices(&fleet.org(&org_args).await?).await?;
+            print_prices(output_args.output, &json!(prices.current))?;
+            let Some(next) = prices.next.filter(|_| output_args.output.is_table()) else { return Ok(()) };
+
+            print_line(&format!("\nThese prices apply from {} (UTC):", next.start.strftime("%Y-%m-%d")))?;
+            print_prices(output_args.output, &json!(next.prices))
         }
     }
 }
 
-pub(super) async fn update_prices(client: &ManagerClient, command: PricesCommand) -> Result<()> {
-    let PricesCommand::Update { changes, output_args } = command;
-    let prices = client.update_prices(&to_change(changes)?).await?;
-    print_result(output_args.output, &prices, "The new prices apply from the start of the current month.")
+fn print_prices(output: OutputFormat, prices: &Value) -> Result<()> {
+    print(output, prices, &to_rows("", prices), &SETTING_COLUMNS)
+}
+
+pub(super) async fn prices(client: &ManagerClient, command: PricesCommand) -> Result<()> {
+    match command {
+        PricesCommand::Get { plan, output_args } => {
+            let own = match plan {
+                Some(name) => client.plan(&name).await?.prices,
+                None => None,
+            };
+            match own {
+                Some(prices) => print_prices(output_args.output, &json!(prices)),
+                None => print_prices(output_args.output, &client.prices().await?),
+            }
+        }
+        PricesCommand::Update { plan, changes, output_args } => {
+            let patch = to_change(changes)?;
+            let prices = match plan {
+                Some(name) => update_plan_prices(client, &name, patch).await?,
+                None => client.update_prices(&patch).await?,
+            };
+
+            let today = Timestamp::now().strftime("%Y-%m-%d").to_string();
+            let start = prices["start_date"].as_str().filter(|date| *date > today.as_str());
+            let start = start.map_or_else(|| "now on".to_owned(), |date| format!("{date} (UTC)"));
+            let sentence = format!("The new prices apply from {start}. Earlier usage keeps its prices.");
+            print_result(output_args.output, &prices, &sentence)
+        }
+    }
+}
+
+async fn update_plan_prices(client: &ManagerClient, name: &Slug, patch: Value) -> Result<Value> {
+    // Without the copy, a plan's first price would make everything else free.
+    let mut prices = json!({});
+    if client.plan(name).await?.prices.is_none() {
+        prices = client.prices().await?;
+        prices["start_date"] = Value::Null;
+    }
+    overlay(&mut prices, patch);
+    Ok(json!(client.set_plan(name, json!({"prices": prices})).await?.prices))
+}
+
+pub(super) async fn charges(client: &ManagerClient, command: ChargesCommand) -> Result<()> {
+    let ChargesCommand::Export { month } = command;
+    let mut export = client.export_charges(&month).await?;
+
+    // A chunk may end inside a character, so only whole lines are printed.
+    let mut pending = Vec::new();
+    while let Some(chunk) = export.chunk().await? {
+        pending.extend(chunk);
+        let length = pending.iter().rposition(|byte| *byte == b'\n').map_or(0, |index| index + 1);
+        print_raw(std::str::from_utf8(&pending[..length])?)?;
+        pending.drain(..length);
+    }
+    Ok(())
 }
 
 pub(super) async fn plan(client: &ManagerClient, command: PlanCommand) -> Result<()> {
@@ -131,10 +206,13 @@ pub(super) async fn plan(client: &ManagerClient, command: PlanCommand) -> Result
         PlanCommand::List(output_args) => {
             print_list(output_args.output, &client.plans().await?, &PLAN_COLUMNS)
         }
-        PlanCommand::Set { name, changes, shard, no_shard, output_args } => {
+        PlanCommand::Set { name, changes, shard, no_shard, default_prices, output_args } => {
             let mut body = json!({"limits": to_patch(changes)?});
             if shard.is_some() || no_shard {
                 body["shard"] = json!(shard);
+            }
+            if default_prices {
+                body["prices"] = Value::Null;
             }
             let plan = client.set_plan(&name, body).await?;
             print_result(output_args.output, &plan, &format!("Saved plan {name}."))
@@ -148,6 +226,8 @@ pub(super) async fn plan(client: &ManagerClient, command: PlanCommand) -> Result
 
 async fn estimate(fleet: &FleetSession, args: EstimateArgs) -> Result<()> {
     let EstimateArgs {
+        replicas,
+        dedicated,
         mut machines,
         load_balancers,
         volume_gib,
@@ -160,13 +240,26 @@ async fn estimate(fleet: &FleetSession, args: EstimateArgs) -> Result<()> {
     for pool in &mut machines {
         pool.config = spot.then(|| json!({"capacity_type": "spot"}));
     }
-    let request =
-        CreateEstimate { node_pools: machines, load_balancers, volume_gib, snapshot_gib, backup_gib };
+    let request = CreateEstimate {
+        replicas,
+        isolation: dedicated.then_some(Isolation::Dedicated),
+        node_pools: machines,
+        load_balancers,
+        volume_gib,
+        snapshot_gib,
+        backup_gib,
+    };
     let estimate = fleet.client.estimate(&fleet.org(&org_args).await?, &request).await?;
     if output_args.output.is_table() {
-        print_line(&format!("Total: {} {} per month\n", two_decimals(estimate.total), estimate.currency))?;
+        print_line(&format!("Total: {} per month\n", money(estimate.total, &estimate.currency)))?;
     }
-    print(output_args.output, &estimate, &estimate.lines, &ESTIMATE_COLUMNS)
+
+    let rows = estimate.lines.iter().map(|line| {
+        let cells = cost_cells(line.usage, &line.unit, line.unit_price, line.amount, &estimate.currency);
+        std::iter::once(line.description.clone()).chain(cells).collect()
+    });
+    let rows: Vec<Vec<String>> = rows.collect();
+    print(output_args.output, &estimate, &rows, &ESTIMATE_COLUMNS)
 }
 
 async fn statement(fleet: &FleetSession, args: StatementArgs) -> Result<()> {
@@ -182,11 +275,18 @@ async fn statement(fleet: &FleetSession, args: StatementArgs) -> Result<()> {
         return print_document(output, &statement);
     }
 
-    let currency = &statement.currency;
+    let mut totals = vec![money(statement.total, &statement.currency)];
+    let mut forecasts = Vec::from_iter(statement.forecast.map(|amount| money(amount, &statement.currency)));
+    for other in &statement.other_currencies {
+        totals.push(money(other.total, &other.currency));
+        forecasts.extend(other.forecast.map(|amount| money(amount, &other.currency)));
+    }
+
     let period = args.day.map_or_else(|| month.clone(), |day| format!("{month}-{day:02}"));
-    let mut fields = vec![("Total", format!("{} {currency} for {period}", two_decimals(statement.total)))];
-    if let Some(forecast) = statement.forecast {
-        fields.push(("Forecast", format!("{} {currency} by the end of the month", two_decimals(forecast))));
+    let mut fields = vec![("Total", format!("{} for {period}", totals.join(" and ")))];
+    if !forecasts.is_empty() {
+        let basis = "by the end of the month, based on the last 7 days";
+        fields.push(("Forecast", format!("{} {basis}", forecasts.join(" and "))));
     }
     print_fields(&fields)?;
     if statement.lines.is_empty() {
@@ -205,10 +305,16 @@ async fn statement(fleet: &FleetSession, args: StatementArgs) -> Result<()> {
 fn statement_rows(statement: &BillingStatement) -> Vec<Vec<String>> {
     let mut rows = Vec::new();
     for cost in &statement.clusters {
-        rows.push(vec![cost.cluster.clone(), String::new(), String::new(), two_decimals(cost.total)]);
-        for line in statement.lines.iter().filter(|line| line.cluster_id == cost.cluster_id) {
-            let item = format!("  {}", line.description);
-            rows.push(item_cells(&item, line.usage, &line.unit, line.unit_price, line.amount));
+        rows.push(vec![
+            cost.cluster.clone(),
+            String::new(),
+            String::new(),
+            money(cost.total, &cost.currency),
+        ]);
+        let own =
+            |line: &&StatementLine| line.cluster_id == cost.cluster_id && line.currency == cost.currency;
+        for line in statement.lines.iter().filter(own) {
+            rows.push(std::iter::once(format!("  {}", line.description)).chain(line_cells(line)).collect());
         }
     }
     rows
@@ -221,6 +327,19 @@ mod tests {
     use super::*;
 
     #[test]
+    fn an_amount_has_the_decimals_of_its_currency() {
+        for (amount, currency, expected) in [
+            (42.5, "JPY", "43 JPY"),
+            (0.3, "JPY", "<1 JPY"),
+            (43.0, "EUR", "43.00 EUR"),
+            (0.001, "EUR", "<0.01 EUR"),
+            (1.2346, "KWD", "1.235 KWD"),
+        ] {
+            assert_eq!(money(amount, currency), expected);
+        }
+    }
+
+    #[test]
     fn a_statement_lists_hours_and_prices_under_each_cluster() {
         let time = "2026-01-01T00:00:00Z";
         let [cheap, costly] = [ClusterId::generate(), ClusterId::generate()];
@@ -228,7 +347,7 @@ mod tests {
             json!({
                 "start": time, "cluster": "shop", "cluster_id": id, "meter": "", "machine_type": "", "quantity": 0,
                 "description": description, "usage": usage, "unit": "hours", "unit_price": unit_price,
-                "amount": usage * unit_price,
+                "amount": usage * unit_price, "currency": "USD",
             })
         };
         // A deleted cluster may have had the same name.
@@ -236,8 +355,8 @@ mod tests {
             "organization": "acme", "start": time, "end": time, "currency": "USD", "total": 5.0,
             "lines": [line(cheap, "Control plane, idle", 0.001, 0.0), line(costly, "Machines", 100.0, 0.05)],
             "clusters": [
-                {"cluster": "shop", "cluster_id": costly, "total": 5.0},
-                {"cluster": "shop", "cluster_id": cheap, "total": 0.0},
+                {"cluster": "shop", "cluster_id": costly, "currency": "USD", "total": 5.0},
+                {"cluster": "shop", "cluster_id": cheap, "currency": "USD", "total": 0.0},
             ],
         });
 
@@ -245,10 +364,10 @@ mod tests {
         assert_eq!(
             rows.iter().map(|row| row.join("|")).collect::<Vec<_>>(),
             [
-                "shop|||5.00",
-                "  Machines|100.00 hours|0.05|5.00",
-                "shop|||0.00",
-                "  Control plane, idle|<0.01 hours|free|0.00"
+                "shop|||5.00 USD",
+                "  Machines|100.00 hours|0.05|5.00 USD",
+                "shop|||0.00 USD",
+                "  Control plane, idle|<0.01 hours|free|0.00 USD"
             ]
         );
     }

@@ -24,7 +24,8 @@ pub(super) async fn run(
         FleetCommand::Cluster(verb) => super::fleet_tenants::cluster(&connect(connection)?, verb).await,
         FleetCommand::Grant(verb) => super::access::create_grant(&connect(connection)?, verb).await,
         FleetCommand::Plan(verb) => super::billing::plan(&connect(connection)?.client, verb).await,
-        FleetCommand::Prices(verb) => super::billing::update_prices(&connect(connection)?.client, verb).await,
+        FleetCommand::Prices(verb) => super::billing::prices(&connect(connection)?.client, verb).await,
+        FleetCommand::Charges(verb) => super::billing::charges(&connect(connection)?.client, verb).await,
         FleetCommand::Audit(args) => {
             super::audit::management(&connect(connection)?, client_rest::AuditLog::Fleet, args).await
         }

@@ -1,18 +1,23 @@
 //! Handlers for plans, prices, subscriptions, quotas, estimates, statements and availability.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use axum::Json;
+use axum::body::Body;
 use axum::extract::{Path, Query, Request, State};
 use axum::http::{Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use base_ids::{OrgId, Slug};
-use fleet_model::billing::{BillingStatement, ClusterAvailability, CostEstimate, CreateEstimate, PriceList};
+use fleet_model::billing::{
+    BillingStatement, ClusterAvailability, CostEstimate, CreateEstimate, OrganizationPrices, PriceList,
+};
 use fleet_model::plan::{BillingPlan, OrganizationQuota, Subscription, UpdateBillingPlan};
 use fleet_model::{Page, merge_patch};
+use futures::TryStreamExt;
 use manager_billing::statement::{self, BillingPeriod};
 use manager_billing::subscriptions::{self, RequestKind};
-use manager_billing::{BillingState, plans};
+use manager_billing::{BillingState, focus, plans, prices};
 use manager_core::problem::ApiError;
 use manager_core::{CoreState, time};
 use manager_lifecycle::LifecycleState;
@@ -114,20 +119,55 @@ pub(super) async fn delete_plan(
 }
 
 #[utoipa::path(get, path = "/api/v1/fleet/prices", operation_id = "get_prices",
-    responses((status = 200, description = "The prices of the current month.", body = PriceList)))]
-pub(super) async fn get_prices(state: State<Arc<CoreState>>) -> ApiResult<Json<PriceList>> {
-    let month = time::current_month(&state);
-    Ok(Json(state.db.price_list(&month).await?))
+    responses((status = 200, description = "The latest prices of all plans that have none of their own. They may not have started yet.", body = PriceList)))]
+pub(super) async fn get_prices(state: State<Arc<LifecycleState>>) -> ApiResult<Json<PriceList>> {
+    prices::default_prices(&state).await.map(Json)
 }
 
 #[utoipa::path(patch, path = "/api/v1/fleet/prices", operation_id = "update_prices",
     request_body(content = PriceList, content_type = "application/merge-patch+json"),
-    responses((status = 200, description = "The prices apply to the whole current month and to later months.", body = PriceList)))]
+    responses((status = 200, description = "The prices apply from their start date, or at once if it has passed. Earlier usage keeps its prices.", body = PriceList),
+        (status = 409, description = "The upgrade from release 0.1.0 is not finalized.")))]
 pub(super) async fn update_prices(
     state: State<Arc<LifecycleState>>,
     JsonBody(patch): JsonBody<Value>,
 ) -> ApiResult<Json<PriceList>> {
-    statement::patch_prices(&state, &patch).await.map(Json)
+    prices::update_default_prices(&state, &patch).await.map(Json)
+}
+
+#[utoipa::path(get, path = "/api/v1/organizations/{organization}/prices", operation_id = "get_organization_prices",
+    params(("organization" = String, Path)), responses((status = 200, body = OrganizationPrices)))]
+pub(super) async fn get_organization_prices(
+    state: State<Arc<LifecycleState>>,
+    ctx: OrganizationContext,
+) -> ApiResult<Json<OrganizationPrices>> {
+    prices::of_organization(&state, ctx.organization.id).await.map(Json)
+}
+
+#[utoipa::path(get, path = "/api/v1/fleet/charges/{month}", operation_id = "export_charges",
+    params(("month" = String, Path, description = "A month in UTC, such as 2026-12")),
+    responses((status = 200, description = "The charges of all organizations as CSV, in the format FOCUS 1.2. After a failure, the response is cut off with an error of the connection.", body = String, content_type = "text/csv")))]
+pub(super) async fn export_charges(
+    State(state): State<Arc<LifecycleState>>,
+    Path(month): Path<String>,
+) -> ApiResult<Response> {
+    let period = parse_month(&month)?;
+    let provider = state.branding().name.clone();
+    let rows = focus::export(state, provider, period).map_err(|error| {
+        tracing::warn!(reason = ?error, "failed to export the charges");
+        std::io::Error::other("the export has failed")
+    });
+    Ok(csv_attachment(&format!("charges-{month}"), Body::from_stream(rows)))
+}
+
+fn parse_month(text: &str) -> ApiResult<BillingPeriod> {
+    BillingPeriod::month(text).ok_or(ApiError::NotFound("month; use the form 2026-12"))
+}
+
+fn csv_attachment(name: &str, body: Body) -> Response {
+    let attachment = format!("attachment; filename=\"{name}.csv\"");
+    let headers = [(header::CONTENT_TYPE, "text/csv".to_owned()), (header::CONTENT_DISPOSITION, attachment)];
+    (headers, body).into_response()
 }
 
 #[utoipa::path(get, path = "/api/v1/organizations/{organization}/subscription", operation_id = "get_subscription",
@@ -149,13 +189,20 @@ pub(super) async fn update_subscription(
     ctx: OrganizationContext,
     JsonBody(patch): JsonBody<Value>,
 ) -> ApiResult<Json<Subscription>> {
+    let was_suspended = AtomicBool::new(false);
     let apply = |current: &Subscription| -> ApiResult<Subscription> {
+        was_suspended.store(current.suspended, Ordering::Relaxed);
         let patched: Subscription = merge_patch::patched(current, &patch)?;
         let reason = patched.suspension_reason.as_deref().unwrap_or_default();
         check_description(reason).map_err(|detail| ApiError::field("/suspension_reason", detail))?;
         Ok(patched)
     };
-    subscriptions::update_subscription(&state, ctx.organization.id, apply).await.map(Json)
+    let subscription = subscriptions::update_subscription(&state, ctx.organization.id, apply).await?;
+
+    if subscription.suspended != was_suspended.into_inner() {
+        super::suspension::notify_owners(&state, &ctx.organization, &subscription).await;
+    }
+    Ok(Json(subscription))
 }
 
 #[utoipa::path(get, path = "/api/v1/organizations/{organization}/quotas", operation_id = "list_quotas",
@@ -176,6 +223,7 @@ pub(super) async fn quotas(
     responses((status = 200, description = "The monthly cost of such a cluster. Nothing is created.", body = CostEstimate)))]
 pub(super) async fn estimate(
     state: State<Arc<LifecycleState>>,
+    ctx: OrganizationContext,
     JsonBodyOrDefault(request): JsonBodyOrDefault<CreateEstimate>,
 ) -> ApiResult<Json<CostEstimate>> {
     let mut configs = Vec::new();
@@ -183,7 +231,7 @@ pub(super) async fn estimate(
         let config = super::pool_config::patched(&Default::default(), pool.config.as_ref());
         configs.push(config.map_err(|error| error.nested_under(&format!("/node_pools/{index}")))?);
     }
-    statement::estimate(&state, &request, &configs).await.map(Json)
+    statement::estimate(&state, ctx.organization.id, &request, &configs).await.map(Json)
 }
 
 /// Selects the lines of a statement.
@@ -204,7 +252,7 @@ async fn read_statement(
     uri: &Uri,
 ) -> ApiResult<BillingStatement> {
     let query: StatementQuery = parse_query(uri)?;
-    let month = BillingPeriod::month(month).ok_or(ApiError::NotFound("month; use the form 2026-12"))?;
+    let month = parse_month(month)?;
     let period = match query.day {
         None => month,
         Some(day @ 1..=31) => month.day(day),
@@ -237,9 +285,7 @@ pub(super) async fn export_statement(
     uri: Uri,
 ) -> ApiResult<Response> {
     let csv = read_statement(&state, &ctx, &path.1, &uri).await?.to_csv();
-    let attachment = format!("attachment; filename=\"{}-{}.csv\"", ctx.organization.name, path.1);
-    let headers = [(header::CONTENT_TYPE, "text/csv".to_owned()), (header::CONTENT_DISPOSITION, attachment)];
-    Ok((headers, csv).into_response())
+    Ok(csv_attachment(&format!("{}-{}", ctx.organization.name, path.1), csv.into()))
 }
 
 /// Selects a month.

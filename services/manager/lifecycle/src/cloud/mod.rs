@@ -21,7 +21,6 @@ use cloud_interface::RemoteProvider;
 use fleet_model::billing::meters;
 use fleet_model::cloud::{CloudAccount, CloudProviderSetup};
 use fleet_model::{CloudDirectives, MachinePrices, NodePoolConfig};
-use manager_core::time::current_month;
 use manager_db::DbError;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -68,13 +67,14 @@ pub(crate) async fn directives(
     Ok(CloudDirectives {
         own_accounts: own.map(|account| account.name.to_string()).collect(),
         accounts_revision: accounts.revision(),
-        machine_prices: machine_prices(state, pools).await?,
+        machine_prices: machine_prices(state, organization, pools).await?,
     })
 }
 
 /// Returns the prices of the types that autoscaled pools may use.
 async fn machine_prices(
     state: &LifecycleState,
+    organization: OrgId,
     pools: &[fleet_rpc::NodePool],
 ) -> Result<MachinePrices, DbError> {
     let mut types = BTreeSet::new();
@@ -89,11 +89,10 @@ async fn machine_prices(
     if types.is_empty() {
         return Ok(prices);
     }
-    let month = current_month(state);
-    let list = state.db.price_list(&month).await?;
+    let list = state.db.current_prices(organization, state.now()).await?;
     for name in types {
         let entry =
-            |meter: &str| list.per_hour(meter, &name).map(|price| (name.clone(), (price * 1e6) as u64));
+            |meter: &str| list.per_hour(meter, &name, 1).map(|price| (name.clone(), (price * 1e6) as u64));
         prices.on_demand.extend(entry(meters::MACHINE));
         prices.spot.extend(entry(meters::SPOT_MACHINE));
     }

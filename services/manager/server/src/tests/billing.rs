@@ -1,16 +1,19 @@
 //! Tests of quotas, rate limits, suspension, metering and statements.
 
-use base_ids::ClusterId;
+use base_ids::{ClusterId, OrgId};
 use base_poll::Wait;
-use fleet_model::billing::{BalancerDemand, MeteredResource, meters};
+use fleet_model::billing::{
+    BalancerDemand, BillingStatement, MeteredResource, PriceList, StatementLine, meters,
+};
 use fleet_model::{ClusterDirectives, ClusterState, OperationKind, Role};
 use fleet_rpc::Assignment;
 use futures::future::join_all;
-use manager_db::{DbError, UsageLevel};
+use manager_db::{DbError, DocumentOwner, UsageLevel, sql};
 use manager_lifecycle::driver::prepare_assignment;
 use manager_lifecycle::operations::new_operation;
 use serde_json::{Value, json};
 
+use super::scenario::{Backend, run_with_manager};
 use super::{Harness, TestCredentials};
 
 scenarios!(
@@ -18,12 +21,17 @@ scenarios!(
     blocked_drains_do_not_raise_the_quota,
     requests_are_limited_by_rate_and_suspension,
     statements_count_every_second_once,
-    the_forecast_continues_what_runs_now,
+    past_usage_keeps_its_price_and_currency,
+    prices_follow_the_plan_and_the_shape_of_a_cluster,
+    the_prices_of_release_0_1_give_the_same_bills,
+    the_forecast_follows_recent_days,
+    one_export_has_the_charges_of_all_organizations,
     an_outage_lowers_the_availability,
     a_past_outage_is_recorded_once_with_its_own_times,
 );
 
 const RED: &str = "/api/v1/organizations/red";
+const HOUR: u64 = 3600;
 
 /// Gives the organization `red` a new plan, and returns an operator's credentials.
 async fn subscribe(harness: &Harness, limits: Value) -> TestCredentials {
@@ -114,7 +122,7 @@ async fn quotas_hold_under_concurrency(harness: &Harness) {
     // Shrinking the pools frees no quota while their machines still run.
     let machine = json!({"id": "m", "name": "m", "state": "joined"});
     for (machines, expected) in [(json!([machine, machine]), 4), (json!([]), 2)] {
-        let shrink = manager_db::sql("UPDATE node_pools SET size = 1, machines = $1");
+        let shrink = sql("UPDATE node_pools SET size = 1, machines = $1");
         state.db.run(shrink.bind(machines.to_string())).await.unwrap();
         assert_eq!(state.db.organization_usage(red.id).await.unwrap().machines, expected);
     }
@@ -148,9 +156,7 @@ async fn blocked_drains_do_not_raise_the_quota(harness: &Harness) {
         (0, 2, 200),
     ] {
         let machines = Value::Array(vec![machine.clone(); existing]);
-        db.run(manager_db::sql("UPDATE node_pools SET machines = $1").bind(machines.to_string()))
-            .await
-            .unwrap();
+        db.run(sql("UPDATE node_pools SET machines = $1").bind(machines.to_string())).await.unwrap();
         let response =
             harness.send(&admin, "PATCH", &format!("{pools}/a"), Some(json!({"size": size}))).await;
         assert_eq!(response.status.as_u16(), expected, "{existing} machines, size {size}: {response:?}");
@@ -254,63 +260,303 @@ async fn statements_count_every_second_once(harness: &Harness) {
     assert_eq!(estimate.expect_status(200).body["total"].as_f64(), Some(730.0 * 14.0));
 }
 
-async fn the_forecast_continues_what_runs_now(harness: &Harness) {
-    let db = &harness.manager.state.db;
+/// Sends an operator's requests about prices and about the bill of `red`.
+struct BillingClient<'a> {
+    harness: &'a Harness,
+    operator: TestCredentials,
+}
+
+impl BillingClient<'_> {
+    async fn new(harness: &Harness) -> BillingClient<'_> {
+        BillingClient { harness, operator: harness.operator_token().await }
+    }
+
+    async fn send(&self, method: &str, path: &str, body: Option<Value>, status: u16) -> Value {
+        self.harness
+            .send(&self.operator, method, &format!("/api/v1/{path}"), body)
+            .await
+            .expect_status(status)
+            .body
+    }
+
+    async fn patch(&self, path: &str, body: Value) {
+        self.send("PATCH", path, Some(body), 200).await;
+    }
+
+    async fn statement(&self, period: &str) -> Value {
+        self.send("GET", &format!("organizations/red/statements/{period}"), None, 200).await
+    }
+
+    /// Returns each line that costs something, as it reads on the bill.
+    async fn charges(&self, period: &str) -> Vec<String> {
+        let statement: BillingStatement = serde_json::from_value(self.statement(period).await).unwrap();
+        let charged = statement.lines.iter().filter(|line| line.amount > 0.0);
+        let text = |line: &StatementLine| {
+            let StatementLine { description, usage, unit_price, amount, currency, .. } = line;
+            format!("{description}: {usage} x {unit_price} = {amount} {currency}")
+        };
+        charged.map(text).collect()
+    }
+}
+
+/// Adds a cluster, and starts its usage without waiting for the meter.
+async fn metered_cluster(harness: &Harness, organization: OrgId, name: &str) -> ClusterId {
+    let id = harness.cluster(organization, name).await;
+    harness.manager.state.db.record_levels(organization, &[(id, Vec::new())], harness.now()).await.unwrap();
+    id
+}
+
+async fn past_usage_keeps_its_price_and_currency(harness: &Harness) {
+    let client = BillingClient::new(harness).await;
     let red = harness.organization("red").await;
-    let operator = harness.operator_token().await;
-    let set_prices = async |prices: Value| {
-        harness.send(&operator, "PATCH", "/api/v1/fleet/prices", Some(prices)).await.expect_status(200);
-    };
-    let read = async |period: &str| {
-        let path = format!("{RED}/statements/{period}");
-        harness.send(&operator, "GET", &path, None).await.expect_status(200).body
-    };
-    set_prices(json!({"machine_hour": 4, "snapshot_gib_hour": 0.25})).await;
+    metered_cluster(harness, red.id, "demo").await;
 
-    // One cluster had a machine for ten hours, and the other keeps 2 GiB of snapshots.
-    let created_at = harness.now();
-    let batch = harness.cluster(red.id, "batch").await;
-    let archive = harness.cluster(red.id, "archive").await;
-    db.record_levels(red.id, &[(archive, vec![UsageLevel::snapshots(2 << 30)])], created_at).await.unwrap();
-    harness.advance(10 * 3600);
-    let machine = MeteredResource {
-        kind: "machine".to_owned(),
-        id: "m-1".to_owned(),
-        provider: "local".to_owned(),
-        machine_type: "large".to_owned(),
-        spot: false,
-        created_at,
-        deleted_at: Some(harness.now()),
-    };
-    db.record_resources(red.id, batch, &[machine], harness.now()).await.unwrap();
+    // The first hour is free, in the default currency.
+    for (prices, hours) in [
+        (json!({}), 1),
+        (json!({"currency": "JPY", "control_plane_active_hour": 43}), 1),
+        (json!({"currency": "EUR", "control_plane_active_hour": 1}), 2),
+        (json!({"machine_hour": 5}), 1),
+        (json!({"control_plane_active_hour": 2}), 4),
+        (json!({"control_plane_active_hour": 99, "start_date": "2026-12-20"}), 0),
+        (json!({"control_plane_active_hour": 3, "start_date": "2026-12-02"}), 0),
+    ] {
+        client.patch("fleet/prices", prices).await;
+        harness.advance(hours * HOUR);
+    }
+    let prices = client.send("GET", "organizations/red/prices", None, 200).await;
+    assert_eq!(prices["current"]["control_plane_active_hour"], 2.0);
+    assert_eq!(prices["next"]["start"], "2026-12-02T00:00:00Z");
 
-    // December has 744 hours.
-    let statement = read("2026-12").await;
-    assert_eq!((&statement["total"], &statement["forecast"]), (&json!(45.0), &json!(412.0)), "{statement}");
+    harness.advance(20 * HOUR);
+    let expected = [
+        "Control plane, active: 19 x 2 = 38 EUR",
+        "Control plane, active: 5 x 3 = 15 EUR",
+        "Control plane, active: 3 x 1 = 3 EUR",
+        "Control plane, active: 1 x 43 = 43 JPY",
+    ];
+    assert_eq!(client.charges("2026-12").await, expected);
+    let statement = client.statement("2026-12").await;
+    assert_eq!((&statement["total"], &statement["currency"]), (&json!(56.0), &json!("EUR")));
+    assert_eq!(statement["other_currencies"], json!([{"currency": "JPY", "total": 43.0, "forecast": 43.0}]));
+    // The change that was scheduled for the 20th has been replaced.
+    assert_eq!(statement["forecast"], 56.0 + 3.0 * (744.0 - 29.0));
+    assert_eq!(client.statement("2026-12?hourly=true").await["total"], 56.0);
+
+    // Neither a new date nor the old one reaches into the past.
+    client.send("PATCH", "fleet/prices", Some(json!({"start_date": "2026-12-01"})), 422).await;
+    client.patch("fleet/prices", json!({"control_plane_active_hour": 1000})).await;
+    assert_eq!(client.charges("2026-12").await, expected);
+}
+
+async fn prices_follow_the_plan_and_the_shape_of_a_cluster(harness: &Harness) {
+    let state = &harness.manager.state;
+    let client = BillingClient::new(harness).await;
+    let red = harness.organization("red").await;
+    let id = metered_cluster(harness, red.id, "demo").await;
+    client.patch("fleet/prices", json!({"control_plane_active_hour": 1})).await;
+    let prices =
+        json!({"control_plane_active_hour": 10, "replicated_active_hour": 20, "dedicated_cell_hour": 100});
+    client.send("POST", "fleet/plans", Some(json!({"name": "team", "prices": prices})), 201).await;
+
+    let invalid = json!({"limits": {"clusters": 7}, "prices": {"machine_hour": -1}});
+    client.send("PATCH", "fleet/plans/team", Some(invalid), 400).await;
+    let plan = client.send("GET", "fleet/plans/team", None, 200).await;
     assert_eq!(
-        statement["clusters"],
-        json!([
-            {"cluster": "batch", "cluster_id": batch, "total": 40.0, "forecast": 40.0},
-            {"cluster": "archive", "cluster_id": archive, "total": 5.0, "forecast": 372.0},
-        ])
+        (&plan["limits"]["clusters"], &plan["prices"]["dedicated_cell_hour"]),
+        (&json!(null), &json!(100.0))
     );
-    let priced = |statement: &Value, meter: &str| {
-        let line = statement["lines"].as_array().unwrap().iter().find(|line| line["meter"] == meter).unwrap();
-        json!(["description", "usage", "unit", "unit_price", "quantity"].map(|field| &line[field]))
-    };
-    assert_eq!(priced(&statement, meters::MACHINE), json!(["Machines (large)", 10.0, "hours", 4.0, 36_000]));
-    assert_eq!(
-        priced(&statement, meters::SNAPSHOT),
-        json!(["Volume snapshots", 20.0, "GiB-hours", 0.25, 73_728_000])
-    );
-    assert_eq!(read("2026-12?day=1").await.get("forecast"), None);
 
-    // The forecast comes true, and the month keeps its unit prices.
-    harness.advance(31 * 24 * 3600);
-    set_prices(json!({"machine_hour": 9})).await;
-    let closed = read("2026-12").await;
-    assert_eq!((&closed["total"], closed.get("forecast")), (&json!(412.0), None));
-    assert_eq!(priced(&closed, meters::MACHINE), priced(&statement, meters::MACHINE));
+    harness.advance(HOUR);
+    client.patch("organizations/red/subscription", json!({"plan": "team"})).await;
+    harness.advance(HOUR);
+    let request = json!({"replicas": 3, "isolation": "dedicated"});
+    let estimate = client.send("POST", "organizations/red/estimates", Some(request), 200).await;
+    assert_eq!(estimate["total"], 730.0 * 320.0);
+
+    state.db.run(sql("UPDATE clusters SET replicas = 3")).await.unwrap();
+    let active = vec![UsageLevel::control_plane(meters::ACTIVE)];
+    state.db.record_levels(red.id, &[(id, active)], harness.now()).await.unwrap();
+    harness.advance(HOUR);
+
+    // The bill outlives the plan, and a new plan of that name does not inherit its prices.
+    client.patch("organizations/red/subscription", json!({"plan": null})).await;
+    client.send("DELETE", "fleet/plans/team", None, 204).await;
+    client.send("POST", "fleet/plans", Some(json!({"name": "team"})), 201).await;
+    client.patch("organizations/red/subscription", json!({"plan": "team"})).await;
+    harness.advance(2 * HOUR);
+    assert_eq!(
+        client.charges("2026-12").await,
+        [
+            "Control plane, active (3 replicas): 1 x 20 = 20 USD",
+            "Control plane, active: 1 x 10 = 10 USD",
+            "Control plane, active (3 replicas): 2 x 1 = 2 USD",
+            "Control plane, active: 1 x 1 = 1 USD",
+        ]
+    );
+
+    // The meter notices a resize by itself, also if the activity stays the same.
+    for replicas in [3_u8, 5] {
+        let update =
+            sql("UPDATE clusters SET hibernation_reason = '', replicas = $1, generation = generation + 1");
+        state.db.run(update.bind(u32::from(replicas))).await.unwrap();
+        let is_recorded = async || {
+            let open = state.db.usage_levels(&[id].into()).await.unwrap().remove(&id).unwrap_or_default();
+            open.iter().any(|interval| interval.meter == meters::HIBERNATED && interval.replicas == replicas)
+        };
+        Wait::up_to(std::time::Duration::from_secs(60)).every_ms(50).assert("the resize", is_recorded).await;
+    }
+}
+
+async fn the_prices_of_release_0_1_give_the_same_bills(harness: &Harness) {
+    let db = &harness.manager.state.db;
+    let client = BillingClient::new(harness).await;
+    let red = harness.organization("red").await;
+    metered_cluster(harness, red.id, "demo").await;
+    subscribe(harness, json!({})).await;
+
+    // That release applied a list to every plan, from the start of its month.
+    harness.advance((31 * 24 + 10) * HOUR);
+    for (month, price) in [("2026-10", 2.0), ("2027-01", 3.0)] {
+        let currency = "EUR".to_owned();
+        let list = PriceList { currency, control_plane_active_hour: Some(price), ..PriceList::default() };
+        db.insert_document(DocumentOwner::Fleet, month, &list).await.unwrap();
+    }
+
+    client.patch("fleet/prices", json!({"control_plane_active_hour": 4})).await;
+    harness.advance(HOUR);
+    assert_eq!(client.charges("2026-12").await, ["Control plane, active: 744 x 2 = 1488 EUR"]);
+    assert_eq!(
+        client.charges("2027-01").await,
+        ["Control plane, active: 10 x 3 = 30 EUR", "Control plane, active: 1 x 4 = 4 EUR"]
+    );
+}
+
+async fn the_forecast_follows_recent_days(harness: &Harness) {
+    let db = &harness.manager.state.db;
+    let client = BillingClient::new(harness).await;
+    let red = harness.organization("red").await;
+    let prices =
+        json!({"control_plane_active_hour": 9, "control_plane_idle_hour": 1, "snapshot_gib_hour": 0.25});
+    client.patch("fleet/prices", prices).await;
+    let office = metered_cluster(harness, red.id, "office").await;
+    let trial = metered_cluster(harness, red.id, "trial").await;
+    let record = async |level: UsageLevel| {
+        db.record_levels(red.id, &[(office, vec![level])], harness.now()).await.unwrap();
+    };
+    record(UsageLevel::snapshots(4 << 30)).await;
+
+    harness.advance(6 * HOUR);
+    assert_eq!(client.statement("2026-12").await.get("forecast"), None, "six hours predict nothing");
+    client.send("DELETE", "organizations/red/clusters/trial", None, 202).await;
+    confirm_deletion(harness, trial).await;
+
+    // The cluster `office` is active for six hours a day. With its snapshots, a day costs 54 + 18 + 24.
+    for _ in 0..2 {
+        record(UsageLevel::control_plane(meters::IDLE)).await;
+        harness.advance(18 * HOUR);
+        record(UsageLevel::control_plane(meters::ACTIVE)).await;
+        let statement = client.statement("2026-12").await;
+        assert_eq!(statement["forecast"], 31.0 * 96.0 + 54.0, "{statement}");
+        assert_eq!(statement["clusters"][0]["forecast"], 31.0 * 96.0);
+        assert_eq!(statement["clusters"][1]["forecast"], 54.0, "a deleted cluster adds nothing");
+        harness.advance(6 * HOUR);
+    }
+    assert_eq!(client.statement("2026-12?day=1").await.get("forecast"), None);
+
+    // Minutes in another state, which costs a ninth, change it by less than a percent.
+    let before = client.statement("2026-12").await["forecast"].as_f64().unwrap();
+    record(UsageLevel::control_plane(meters::IDLE)).await;
+    harness.advance(17 * 60);
+    let after = client.statement("2026-12").await["forecast"].as_f64().unwrap();
+    assert!((after / before - 1.0).abs() < 0.01, "{before} became {after}");
+
+    // A new month starts with the last week of the previous one, in which the cluster was idle.
+    harness.advance((31 * 24 - 54) * HOUR - 17 * 60);
+    assert_eq!(client.statement("2027-01").await["forecast"], 744.0 * 2.0);
+    assert_eq!(client.statement("2026-12").await.get("forecast"), None);
+}
+
+/// Returns the export of a month with two currencies and several meters. `green` has no usage.
+async fn export_sample_charges(harness: &Harness) -> String {
+    let db = &harness.manager.state.db;
+    let client = BillingClient::new(harness).await;
+    let prices = json!({"currency": "EUR", "control_plane_active_hour": 0.07, "volume_gib_hour": 0.00011});
+    client.patch("fleet/prices", prices).await;
+    let prices = json!({"currency": "JPY", "control_plane_active_hour": 43});
+    client.send("POST", "fleet/plans", Some(json!({"name": "japan", "prices": prices})), 201).await;
+
+    let blue = harness.organization("blue").await;
+    harness.organization("green").await;
+    let red = harness.organization("red").await;
+    client.patch("organizations/red/subscription", json!({"plan": "japan"})).await;
+    let shop = metered_cluster(harness, blue.id, "shop").await;
+    metered_cluster(harness, red.id, "demo").await;
+    db.record_levels(blue.id, &[(shop, vec![UsageLevel::volumes(10 << 30)])], harness.now()).await.unwrap();
+    harness.advance(HOUR + 1000);
+
+    let response = harness.send(&client.operator, "GET", "/api/v1/fleet/charges/2026-12", None).await;
+    assert_eq!(response.header("content-type"), Some("text/csv"));
+    response.expect_status(200).body.as_str().unwrap().to_owned()
+}
+
+async fn one_export_has_the_charges_of_all_organizations(harness: &Harness) {
+    let csv = export_sample_charges(harness).await;
+    let rows = csv.lines().map(|line| {
+        let values: Vec<&str> = line.split(',').collect();
+        [values[0], values[2], values[3]].join(" ")
+    });
+    assert_eq!(
+        rows.collect::<Vec<String>>(),
+        [
+            "BilledCost BillingAccountName BillingCurrency",
+            "0.089444 blue EUR",
+            "0.001406 blue EUR",
+            "54.944444 red JPY"
+        ]
+    );
+}
+
+#[test]
+#[ignore = "needs focus-validator; run `cargo xtask test --system`"]
+fn the_export_conforms_to_focus() {
+    run_with_manager(Backend::Sqlite, |harness| {
+        Box::pin(async move {
+            let csv = export_sample_charges(harness).await;
+            // The validator reports both halves of the rule that InvoiceId is either null or an invoice's ID.
+            assert_eq!(failed_focus_rules(&csv), ["InvoiceId-C-005-C"]);
+        })
+    });
+}
+
+/// Runs the FinOps Foundation's validator, with the rules that its package contains.
+fn failed_focus_rules(csv: &str) -> Vec<String> {
+    const FEATURES: &str = "ACCOUNT_NAMING_SUPPORTED,PUBLIC_PRICE_LIST_SUPPORTED,USAGE_MEASUREMENT_SUPPORTED,\
+        UNIT_PRICING_SUPPORTED,BILLING_BASED_ON_PROVISIONED_RESOURCES_SUPPORTED,RESOURCE_TYPE_ASSIGNMENT_SUPPORTED";
+
+    // It reads its list of currencies from a relative path, and writes a log beside it.
+    let dir = tempfile::tempdir().unwrap();
+    let package =
+        dev_testkit::tool_path("focus-validator/lib/python3.12/site-packages/focus_validator").unwrap();
+    std::os::unix::fs::symlink(package, dir.path().join("focus_validator")).unwrap();
+    std::fs::write(dir.path().join("charges.csv"), csv).unwrap();
+
+    let mut command =
+        std::process::Command::new(dev_testkit::tool("focus-validator", "focus-validator").unwrap());
+    command.current_dir(dir.path()).args([
+        "--data-file=charges.csv",
+        "--validate-version=1.2",
+        "--block-download",
+    ]);
+    command.args(["--applicability-criteria", FEATURES]);
+    let output = dev_testkit::output_of(command).unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+
+    // It exits with 0 even if rules fail.
+    let report = String::from_utf8_lossy(&output.stdout);
+    assert!(report.contains("BilledCost-C-000-M: PASS"), "{report}");
+    let failed = report.lines().filter_map(|line| line.split_once(": FAIL")?.0.rsplit(' ').next());
+    failed.map(str::to_owned).collect()
 }
 
 async fn an_outage_lowers_the_availability(harness: &Harness) {

@@ -12,7 +12,7 @@ use fleet_rpc::ClusterFault;
 use fleet_rpc::cluster_fault::Cause;
 use manager_core::authority;
 use manager_core::config::ManagerConfig;
-use manager_db::{CellRegistration, DatabaseUrl, sql};
+use manager_db::{CellRegistration, DatabaseUrl, UsageLevel, sql};
 use manager_lifecycle::cell_resync;
 use manager_operations::replicas;
 use serde_json::{Value, json};
@@ -151,6 +151,11 @@ async fn a_cluster_waits_for_a_dedicated_cell_and_moves_both_ways() {
     fleet.wait_for("own", "/state", json!("ready")).await;
     fleet.wait_for("own", "/effective_isolation", json!("dedicated")).await;
     assert!(shared.assignment(own).is_none() && dedicated.assignment(own).is_some());
+    let has_billed_cells = async |id: ClusterId, count: u8| {
+        let levels = state.db.usage_levels(&[id].into()).await.unwrap().remove(&id).unwrap_or_default();
+        UsageLevel::dedicated_cells(count).is_recorded(&levels)
+    };
+    WAIT.assert("the dedicated cell is metered", async || has_billed_cells(own, 1).await).await;
     let over_limit = fleet.set_isolation("plain", "dedicated").await.expect_status(409);
     assert!(over_limit.text("detail").contains("already uses 1 of its 1"), "{over_limit:?}");
     let second = MembershipChange { join: vec![dedicated_row.id], leave: vec![shared_row.id] };
@@ -173,11 +178,14 @@ async fn a_cluster_waits_for_a_dedicated_cell_and_moves_both_ways() {
     assert_eq!(state.routes.addresses(plain), [dedicated.api_address]);
     WAIT.assert("the cell is assigned", async || dedicated.assignment(plain).is_some()).await;
     assert!(!dedicated.assignment(plain).unwrap().quarantined);
+    WAIT.assert("the charge has ended", async || has_billed_cells(own, 0).await).await;
+    WAIT.assert("the charge has moved", async || has_billed_cells(plain, 1).await).await;
 
     // A deleted cluster returns its dedicated cell.
     fleet.send("DELETE", "/clusters/plain", None).await.expect_status(202);
     let cells = async || state.db.cluster_row(plain).await.unwrap().unwrap().cluster.cells;
     WAIT.assert("the cluster has moved", async || cells().await == [shared_row.id]).await;
+    WAIT.assert("a deleted cluster pays for no cell", async || has_billed_cells(plain, 0).await).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -230,8 +230,12 @@ impl Harness {
         // Do not read an event stream, which never ends.
         let is_stream = parts.headers.get("content-type").is_some_and(|kind| kind == "text/event-stream");
         let bytes =
-            if is_stream { Default::default() } else { axum::body::to_bytes(body, 1 << 20).await.unwrap() };
-        let body = serde_json::from_slice(&bytes).unwrap_or(Value::Null);
+            if is_stream { Default::default() } else { axum::body::to_bytes(body, 4 << 20).await.unwrap() };
+        let is_csv = parts.headers.get("content-type").is_some_and(|kind| kind == "text/csv");
+        let body = match is_csv {
+            true => String::from_utf8_lossy(&bytes).into(),
+            false => serde_json::from_slice(&bytes).unwrap_or(Value::Null),
+        };
         TestResponse { status: parts.status, headers: parts.headers, body }
     }
 

@@ -1,0 +1,1 @@
+data "roadstead_organization_prices" "example" {}
