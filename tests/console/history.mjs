@@ -172,6 +172,7 @@ await runArea(({ page, url, kubectl, apply, open, sidebar, inNarrowWindow, check
           start: new Date(Date.UTC(2030, 3, day + 1)).toISOString(),
           cluster: "demo",
           cluster_id: String(day),
+          currency: "USD",
           meter: "machine_seconds",
           machine_type: "",
           quantity: 86_400 * (2 + (day % 7)),

@@ -15,6 +15,14 @@ test("small amounts and prices are not shown as free", () => {
 });
 
 test.each([
+  [42.5, "JPY", "43 JPY"],
+  [0.3, "JPY", "< 1 JPY"],
+  [43, "EUR", "43.00 EUR"],
+  [1.2346, "IQD", "1.235 IQD"],
+])("%d %s has the decimals of its currency", (amount, currency, expected) =>
+  expect(formatMoney(amount, currency)).toBe(expected));
+
+test.each([
   ["2048", {}, true],
   ["2,048", {}, false],
   ["1.5", {}, false],

@@ -15,6 +15,21 @@ export function localInput(time: string | number): string {
     : new Date(date.getTime() - date.getTimezoneOffset() * 60_000).toISOString().slice(0, 19);
 }
 
+/** Returns the months from now back to `first`, as options. Bills are cut in UTC. */
+export function monthsSince(first: string) {
+  const months = [];
+  const date = new Date();
+  date.setUTCDate(1);
+  do {
+    months.push({
+      value: date.toISOString().slice(0, 7),
+      text: date.toLocaleDateString(undefined, { month: "long", year: "numeric", timeZone: "UTC" }),
+    });
+    date.setUTCMonth(date.getUTCMonth() - 1);
+  } while (date.toISOString().slice(0, 7) >= first.slice(0, 7));
+  return months;
+}
+
 export const counted = (count: number, noun: string) => `${count.toLocaleString()} ${noun}${count === 1 ? "" : "s"}`;
 
 export const compact = (value: number) =>
@@ -55,12 +70,24 @@ export function numberProblem(text: string, { min = 0, max = Number.MAX_SAFE_INT
   return Number(text) > max ? `Enter at most ${max}.` : "";
 }
 
-/** Returns an amount in cents. One that would round to nothing is not shown as free. */
+/** The currencies of ISO 4217 that do not have two decimals. The browser's own table differs from the standard. */
+const CURRENCIES_BY_DECIMALS = [
+  [0, "BIF CLP DJF GNF ISK JPY KMF KRW PYG RWF UGX UYI VND VUV XAF XOF XPF"],
+  [3, "BHD IQD JOD KWD LYD OMR TND"],
+  [4, "CLF UYW"],
+] as const;
+
+const decimalsOf = (currency: string) =>
+  CURRENCIES_BY_DECIMALS.find(([, codes]) => codes.split(" ").includes(currency))?.[0] ?? 2;
+
+/** Returns an amount with the decimals of its currency. One that would round to nothing is not shown as free. */
 export function formatMoney(amount: number, currency: string): string {
-  if (amount > 0 && amount < 0.005) return `< ${formatMoney(0.01, currency)}`;
-  return `${amount.toLocaleString(undefined, { minimumFractionDigits: 2, maximumFractionDigits: 2 })} ${currency}`;
+  const decimals = decimalsOf(currency);
+  const smallest = 10 ** -decimals;
+  if (amount > 0 && amount < smallest / 2) return `< ${formatMoney(smallest, currency)}`;
+  return `${amount.toLocaleString(undefined, { minimumFractionDigits: decimals, maximumFractionDigits: decimals })} ${currency}`;
 }
 
 /** Returns a unit price, which is often a fraction of a cent. */
 export const formatPrice = (price: number, currency: string) =>
-  `${price.toLocaleString(undefined, { minimumFractionDigits: 2, maximumFractionDigits: 8 })} ${currency}`;
+  `${price.toLocaleString(undefined, { minimumFractionDigits: decimalsOf(currency), maximumFractionDigits: 8 })} ${currency}`;

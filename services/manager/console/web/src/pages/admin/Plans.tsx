@@ -1,12 +1,21 @@
-/** The fleet's plans and prices. */
+/** The fleet's plans, their prices, and the export of all charges. */
 
+import { useState } from "react";
+import { request } from "../../api/http";
 import type { BillingPlan, PriceList } from "../../api/types";
-import { describeValue, type FieldSpec, valueAt } from "../../ui/fields";
+import { Button, Card } from "../../ui/basics";
+import { SelectField } from "../../ui/controls";
+import { EditDialog } from "../../ui/EditDialog";
+import { describeValue, type FieldSpec, type Json, valueAt } from "../../ui/fields";
+import { DAY, monthsSince } from "../../ui/units";
 import { nameField } from "../commonFields";
 import { useMachineTypes } from "../defaults";
 import { LIMITS, priceFields } from "../organization/planFields";
-import { ResourceCard, ResourceTable, useResource } from "../Resource";
+import { ResourceCard, ResourceTable, refreshResources, useResource } from "../Resource";
 import { useShardOptions } from "./Shards";
+
+/** Older usage is deleted. */
+const USAGE_RETENTION_MS = 800 * DAY * 1000;
 
 const limitFields = LIMITS.map(
   ([name, label, unit]): FieldSpec => ({
@@ -25,16 +34,88 @@ function describeLimits(plan: BillingPlan) {
   return limits.length === 0 ? "None" : limits.map((limit) => <div key={limit}>{limit}</div>);
 }
 
-const currencyField: FieldSpec = {
-  name: "currency",
-  label: "Currency",
-  hint: "Changes apply to the whole current month and to later months.",
-};
+const listFields: FieldSpec[] = [
+  { name: "currency", label: "Currency", required: true, rules: { pattern: "[A-Z]{3}", title: "A code such as EUR." } },
+  {
+    name: "start_date",
+    label: "Start date",
+    rules: { type: "date" },
+    empty: "When they were saved",
+    hint: "In UTC. With no date or one that has passed, a change applies at once. Past usage keeps its prices.",
+  },
+];
+
+function describePrices({ prices }: BillingPlan) {
+  if (!prices) return "Default prices";
+  const isScheduled = prices.start_date && prices.start_date > new Date().toISOString();
+  return `Own prices in ${prices.currency}${isScheduled ? `, changing on ${prices.start_date}` : ""}`;
+}
+
+const describeName = (plan: BillingPlan) => (
+  <>
+    {plan.shard ? `${plan.name}, in the shard ${plan.shard}` : plan.name}
+    <p className="hint">{describePrices(plan)}</p>
+  </>
+);
+
+/** Edits a plan's own prices, which begin as a copy of `defaults`. */
+function EditPrices({ url, plan, defaults }: { url: string; plan: BillingPlan; defaults: PriceList }) {
+  const types = useMachineTypes();
+  const fields = ({ prices }: BillingPlan): FieldSpec[] => [
+    {
+      name: "prices",
+      label: "Own prices",
+      type: "switch",
+      on: plan.prices ?? { ...defaults, start_date: null },
+      hint: "Without them, the default prices apply.",
+    },
+    ...(prices ? [...listFields, ...priceFields(prices.currency ?? "", types)] : []).map((field) => ({
+      ...field,
+      name: `prices.${field.name}`,
+    })),
+  ];
+  const save = async (body: Json) => {
+    await request(url, { method: "PATCH", body });
+    await refreshResources();
+  };
+  return (
+    <EditDialog
+      title={`Prices of the plan ${plan.name}`}
+      trigger={
+        <Button variant="quiet" icon="edit" aria-label={`Edit the prices of the plan ${plan.name}`}>
+          Prices
+        </Button>
+      }
+      fields={fields}
+      object={plan}
+      reload={() => request(url)}
+      onSave={save}
+    />
+  );
+}
+
+function ChargesExport({ path }: { path: string }) {
+  const months = monthsSince(new Date(Date.now() - USAGE_RETENTION_MS).toISOString());
+  const [month, setMonth] = useState(months[0]?.value ?? "");
+  return (
+    <Card
+      title="Charges"
+      description="All organizations' charges of one month, as CSV in the FOCUS format, for your billing system."
+    >
+      <div className="toolbar">
+        <SelectField compact label="Month" options={months} value={month} onChange={setMonth} />
+        <a className="button" href={`/api/v1${path}/charges/${month}`}>
+          Export charges
+        </a>
+      </div>
+    </Card>
+  );
+}
 
 export default function Plans({ path }: { path: string }) {
   const shards = useShardOptions();
   const types = useMachineTypes();
-  const currency = useResource<PriceList>(`${path}/prices`).data?.currency ?? "";
+  const defaults = useResource<PriceList>(`${path}/prices`).data;
   const shardField: FieldSpec = {
     name: "shard",
     label: "Shard",
@@ -53,19 +134,25 @@ export default function Plans({ path }: { path: string }) {
         path={`${path}/plans`}
         id={(plan) => plan.name}
         columns={[
-          ["Name", (plan) => (plan.shard ? `${plan.name}, in the shard ${plan.shard}` : plan.name)],
+          ["Name", describeName],
           ["Limits", describeLimits],
         ]}
+        actions={(plan) =>
+          defaults &&
+          plan.name !== "unlimited" && <EditPrices url={`${path}/plans/${plan.name}`} plan={plan} defaults={defaults} />
+        }
         fields={[nameField, shardField, ...limitFields]}
         editable
         deletion="Only a plan that no organization has can be deleted. The plan sign-up then returns to its built-in limits."
       />
       <ResourceCard
-        title="Prices"
+        title="Default prices"
+        description="They apply to every plan that has no prices of its own."
         path={`${path}/prices`}
-        fields={[currencyField, ...priceFields(currency, types)]}
+        fields={[...listFields, ...priceFields(defaults?.currency ?? "", types)]}
         editable
       />
+      <ChargesExport path={path} />
     </div>
   );
 }

@@ -53,13 +53,18 @@ export function BillingCharts({ url, statement }: { url: string; statement: Bill
     <Loaded query={query} label="the charts">
       {(lines) => (
         <div className="grid">
-          <Chart
-            bars
-            title={`Cost per day (${statement.currency})`}
-            times={times}
-            format={compact}
-            series={[{ label: "Cost", values: perDay(lines, (line) => line.amount) }]}
-          />
+          {[statement, ...(statement.other_currencies ?? [])].map(({ currency }) => (
+            <Chart
+              key={currency}
+              bars
+              title={`Cost per day (${currency})`}
+              times={times}
+              format={compact}
+              series={[
+                { label: "Cost", values: perDay(lines, (line) => (line.currency === currency ? line.amount : 0)) },
+              ]}
+            />
+          ))}
           <Chart
             title="Usage per day (hours)"
             times={times}

@@ -149,7 +149,7 @@ export default function NewCluster() {
           </details>
         </Form>
         <div className="wizard-summary">
-          <Price org={org} pool={draft.pool} />
+          <Price org={org} draft={draft} />
           <Equivalents org={org} draft={draft} />
         </div>
       </div>
@@ -157,9 +157,13 @@ export default function NewCluster() {
   );
 }
 
-function Price({ org, pool }: { org: string; pool: CreateNodePool | undefined }) {
+function Price({ org, draft: { cluster, pool } }: { org: string; draft: ClusterDraft }) {
   const size = Math.min(MAX_POOL_SIZE, Math.max(0, Math.floor(pool?.size ?? 0)));
-  const body = { node_pools: [{ size, machine_type: pool?.machine_type ?? "" }] };
+  const body = {
+    replicas: cluster.replicas,
+    isolation: cluster.isolation,
+    node_pools: [{ size, machine_type: pool?.machine_type ?? "" }],
+  };
   const query = useQuery({
     queryKey: ["estimate", org, body],
     queryFn: () => request<CostEstimate>(`${calls.org(org)}/estimates`, { method: "POST", body }),

@@ -1,12 +1,13 @@
-/** An organization's plan, its limits and the prices. An operator can also change the plan and suspend the organization. */
+/** An organization's plan, its limits and the prices. An operator can also change the plan. */
 
-import type { BillingPlan, OrganizationQuota, PriceList, Subscription } from "../../api/types";
+import type { BillingPlan, OrganizationPrices, OrganizationQuota, PriceList, Subscription } from "../../api/types";
 import { useRights } from "../../rights";
-import { Card, Note } from "../../ui/basics";
+import { Card } from "../../ui/basics";
 import { plainOptions } from "../../ui/controls";
 import { FieldValues } from "../../ui/FieldInputs";
 import type { FieldSpec } from "../../ui/fields";
 import { Gauge, Loaded } from "../../ui/layout";
+import { formatTime } from "../../ui/units";
 import { ResourceCard, useResource, useResources } from "../Resource";
 import { LIMITS, priceFields } from "./planFields";
 
@@ -61,12 +62,23 @@ export default function Quotas({ path }: { path: string }) {
           )}
         </Loaded>
       </Card>
-      <Card title="Prices">
-        <Loaded query={useResource<PriceList>("/fleet/prices")} label="the prices">
-          {(prices) => <FieldValues fields={priceFields(prices.currency ?? "", [])} object={prices} />}
-        </Loaded>
-      </Card>
+      <Loaded query={useResource<OrganizationPrices>(`${path}/prices`)} label="the prices">
+        {({ current, next }) => (
+          <>
+            <Prices title="Prices" prices={current} />
+            {next && <Prices title={`Prices from ${formatTime(next.start)}`} prices={next.prices} />}
+          </>
+        )}
+      </Loaded>
     </div>
+  );
+}
+
+function Prices({ title, prices }: { title: string; prices: PriceList }) {
+  return (
+    <Card title={title}>
+      <FieldValues fields={priceFields(prices.currency ?? "", [])} object={prices} />
+    </Card>
   );
 }
 

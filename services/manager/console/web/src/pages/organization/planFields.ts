@@ -1,4 +1,4 @@
-/** The limits of a plan and the prices of the fleet. Organizations read them, and the operator edits them. */
+/** The limits of a plan and its prices. Organizations read them, and the operator edits them. */
 
 import type { MachineType, MachineTypePrice } from "../../api/types";
 import type { FieldSpec } from "../../ui/fields";
@@ -40,6 +40,13 @@ export function priceFields(currency: string, types: readonly MachineType[]): Fi
     price("control_plane_active_hour", "Active control plane"),
     price("control_plane_idle_hour", "Idle control plane"),
     price("control_plane_hibernated_hour", "Hibernated control plane"),
+    { ...price("replicated_active_hour", "Active, with 3 or 5 replicas"), empty: "As with one replica" },
+    { ...price("replicated_idle_hour", "Idle, with 3 or 5 replicas"), empty: "As with one replica" },
+    { ...price("replicated_hibernated_hour", "Hibernated, with 3 or 5 replicas"), empty: "As with one replica" },
+    {
+      ...price("dedicated_cell_hour", "Dedicated cell"),
+      hint: "In addition, for each replica of a dedicated cluster.",
+    },
     price("machine_hour", "Machine"),
     {
       name: "machine_types",

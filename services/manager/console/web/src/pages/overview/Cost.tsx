@@ -8,6 +8,7 @@ import { Card } from "../../ui/basics";
 import { Loaded } from "../../ui/layout";
 import { formatMoney } from "../../ui/units";
 import { useCluster } from "../cluster/context";
+import { billItems, formatSubtotals } from "../organization/billItems";
 import { useResource } from "../Resource";
 
 const MAX_ITEMS = 4;
@@ -29,25 +30,22 @@ export function Cost() {
   return (
     <Card title="Cost this month" actions={bill}>
       <Loaded query={query} label="the cost">
-        {({ currency, clusters = [], lines }) => {
-          const own = clusters.find((one) => one.cluster_id === cluster.id);
-          const items = lines.filter((line) => line.cluster_id === cluster.id).sort((a, b) => b.amount - a.amount);
-          if (!own)
+        {({ clusters = [], lines }) => {
+          const own = clusters.filter((one) => one.cluster_id === cluster.id);
+          const items = billItems(lines.filter((line) => line.cluster_id === cluster.id));
+          const forecast = formatSubtotals(own, "forecast");
+          if (own.length === 0)
             return <p className="hint">Nothing has been metered yet. Usage appears here within a few minutes.</p>;
           return (
             <div className="stack">
               <div>
-                <span className="stat-value">{formatMoney(own.total, currency)}</span>{" "}
-                {own.forecast != null && (
-                  <span className="quiet-text">
-                    so far, and {formatMoney(own.forecast, currency)} by the end of the month
-                  </span>
-                )}
+                <span className="stat-value">{formatSubtotals(own, "total")}</span>{" "}
+                {forecast && <span className="quiet-text">so far, and {forecast} by the end of the month</span>}
               </div>
               <ul className="plain-list" aria-label="Largest costs">
                 {items.slice(0, MAX_ITEMS).map((line) => (
-                  <li key={line.description}>
-                    {line.description} <span>{formatMoney(line.amount, currency)}</span>
+                  <li key={line.key}>
+                    {line.description} <span>{formatMoney(line.amount, line.currency)}</span>
                   </li>
                 ))}
               </ul>
