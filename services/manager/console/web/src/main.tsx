@@ -41,6 +41,7 @@ const root = document.getElementById("root");
 if (!root) throw new Error("index.html has no root element");
 createRoot(root).render(
   <QueryClientProvider client={queryClient}>
+    <ConnectionBanner />
     <RouterProvider router={router} />
   </QueryClientProvider>,
 );

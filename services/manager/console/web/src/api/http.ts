@@ -6,6 +6,7 @@
  * Not here: the paths themselves (`calls.ts`), streams (`live.ts`, `kube/stream.ts`).
  */
 
+import { connection } from "./connection";
 import type { Problem, UnconfirmedResponse } from "./types";
 
 /** An invalid request field: its path in the body, and the reason it was rejected. */
@@ -76,6 +77,9 @@ export async function request<T>(path: string, options: Options = {}): Promise<T
   return body as T;
 }
 
+export const noConnection = () =>
+  new ApiError(0, "No connection", "The service is not responding. Check your connection, then try again.");
+
 /** Retries on network errors. Any HTTP response, including an error status, is returned to the caller. */
 async function send(url: string, init: RequestInit): Promise<Response> {
   for (let attempt = 1; ; attempt++) {
@@ -83,13 +87,8 @@ async function send(url: string, init: RequestInit): Promise<Response> {
       return await fetch(url, init);
     } catch (cause) {
       if (init.signal?.aborted) throw cause;
-      if (attempt === ATTEMPTS) {
-        throw new ApiError(
-          0,
-          "No connection",
-          "The manager is not responding. Check that it is running, then try again.",
-        );
-      }
+      void connection.check();
+      if (attempt === ATTEMPTS) throw noConnection();
       await sleep(300 * attempt);
     }
   }
@@ -101,6 +100,7 @@ export async function failure(response: Response): Promise<ApiError> {
   const after = Number.parseInt(response.headers.get("retry-after") ?? "", 10);
   const error = describe(response.status, text, Number.isNaN(after) ? undefined : after);
   if (response.status === 401) onSignedOut();
+  if (response.status >= 502) void connection.check();
   return error;
 }
 
@@ -165,11 +165,14 @@ export function asApiError(thrown: unknown): ApiError {
   return new ApiError(0, "Something went wrong", detail);
 }
 
+/** Waits for the time, for `signal`, or for the return of a lost connection, which ends the reason of any backoff. */
 export function sleep(milliseconds: number, signal?: AbortSignal): Promise<void> {
   return new Promise((resolve) => {
     const timer = setTimeout(done, milliseconds);
+    const unsubscribe = connection.onRecovery(done);
     signal?.addEventListener("abort", done, { once: true });
     function done(): void {
+      unsubscribe();
       clearTimeout(timer);
       signal?.removeEventListener("abort", done);
       resolve();

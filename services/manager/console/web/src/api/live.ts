@@ -9,7 +9,7 @@
  */
 
 import * as calls from "./calls";
-import { ApiError, asApiError } from "./http";
+import { ApiError, asApiError, sleep } from "./http";
 import type { Cluster, NodePool, Operation } from "./types";
 
 export type Resources = {
@@ -110,7 +110,7 @@ export class LiveOrganization {
   #state = initial;
   #listeners = new Set<() => void>();
   #source: EventSource | undefined;
-  #timer: ReturnType<typeof setTimeout> | undefined;
+  #backoff: AbortController | undefined;
   #failures = 0;
   #queued: Change[] = [];
 
@@ -167,11 +167,14 @@ export class LiveOrganization {
     if (this.#listeners.size === 0 || this.#source) return;
     this.#dispatch({ type: "failed", error });
     const wait = Math.min(MAX_RETRY_MS, RETRY_MS * 2 ** this.#failures++);
-    this.#timer = setTimeout(() => this.#connect(), wait * (0.75 + Math.random() / 2));
+    this.#backoff = new AbortController();
+    const { signal } = this.#backoff;
+    await sleep(wait * (0.75 + Math.random() / 2), signal);
+    if (!signal.aborted) this.#connect();
   }
 
   #disconnect(): void {
-    clearTimeout(this.#timer);
+    this.#backoff?.abort();
     this.#source?.close();
     this.#source = undefined;
   }

@@ -2,7 +2,7 @@
 
 import { queryOptions, useQuery } from "@tanstack/react-query";
 import { createContext, useContext, useSyncExternalStore } from "react";
-import { ApiError, failure, sleep } from "../api/http";
+import { ApiError, failure, noConnection, sleep } from "../api/http";
 import { ListWatch, type ListOptions, type Snapshot } from "./listwatch";
 import { type ApiResource, type DiscoveryList, parseDiscovery, resourcePath } from "./resources";
 import type { AnyObject, KubeObject } from "./types";
@@ -68,9 +68,7 @@ export class KubeCluster {
         cache: "no-store",
         body: body === undefined ? null : JSON.stringify(body),
       }).catch((cause: unknown) => {
-        throw signal?.aborted
-          ? cause
-          : new ApiError(0, "No connection", "The manager is not responding. Check your connection, then try again.");
+        throw signal?.aborted ? cause : noConnection();
       });
       const warning = response.headers.get("warning");
       if (warning) options.onWarning?.(warning);

@@ -25,7 +25,7 @@ export function Polled<T>({ label, id, load, children }: PolledProps<T>) {
   return (
     <>
       {query.isPending && <Loading label={label} />}
-      {query.error && <ProblemNote error={asApiError(query.error)} />}
+      {query.error && <ProblemNote error={asApiError(query.error)} isRefresh={query.data !== undefined} />}
       {query.data !== undefined && children(query.data)}
     </>
   );

@@ -126,12 +126,13 @@ function UnmetRequirement({ org, requirement, isAdmin }: { org: string; requirem
 /** Subscribes to the organization's live state while one of its pages is open. */
 function Live({ org, children }: { org: string; children: ReactNode }) {
   const live = useLive(org);
+  const isConnected = useConnection().state === "connected";
   if (live.phase === "loading")
     return <main id="content">{live.error ? <ProblemNote error={live.error} /> : <Loading label={org} />}</main>;
   return (
     <>
-      {live.phase === "reconnecting" && (
-        <div className="strip">
+      {live.phase === "reconnecting" && isConnected && (
+        <div className="strip stale-after">
           <Note tone="busy">{live.error?.detail ?? "Live updates stopped."} The data shown may be out of date.</Note>
         </div>
       )}

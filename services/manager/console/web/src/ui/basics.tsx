@@ -11,7 +11,9 @@ import {
   useId,
   useRef,
   useState,
+  useSyncExternalStore,
 } from "react";
+import { connection, explains } from "../api/connection";
 import type { ApiError } from "../api/http";
 import { age } from "../kube/format";
 import { useNow } from "./clock";
@@ -137,10 +139,45 @@ export function StatusBadge({ of }: { of: { tone: Tone; text: string; detail?: s
   );
 }
 
-/** Shows an error and an optional action. Screen readers announce it when it appears. */
-export function ProblemNote({ error, action }: { error: ApiError; action?: ReactNode }) {
+export const useConnection = () => useSyncExternalStore(connection.subscribe, connection.snapshot);
+
+/** Signing in on this page would discard its forms, and single sign-on has to leave the page. */
+export function SignInAgain() {
   return (
-    <div className="note bad" role="alert">
+    <>
+      <a href="/sign-in" target="_blank" rel="noopener">
+        Sign in again in a new tab
+      </a>
+      , then return. This page keeps what you have entered.
+    </>
+  );
+}
+
+type ProblemProps = {
+  error: ApiError;
+  action?: ReactNode;
+  /** The labels of the fields that show their own problems, by their API names. */
+  labels?: ReadonlyMap<string, string>;
+  /** The error answers something that the user did, so it is shown even if the connection's banner explains it. */
+  isSubmission?: boolean;
+  /** The error is that of a refresh, so the values that follow the note are out of date. */
+  isRefresh?: boolean;
+};
+
+/** Shows an error and an optional action. Screen readers announce it when it appears. */
+export function ProblemNote({ error, action, labels = new Map(), isSubmission, isRefresh }: ProblemProps) {
+  const current = useConnection();
+  if (!isSubmission && explains(current, error.status)) return null;
+  if (current.state === "signed-out" && error.status === 401) {
+    return (
+      <Note tone="busy">
+        <SignInAgain />
+      </Note>
+    );
+  }
+
+  return (
+    <div className={isRefresh ? "note bad stale-after" : "note bad"} role="alert">
       <Icon name="alert" />
       <div>
         <strong>{error.title}</strong>

@@ -3,7 +3,7 @@
 import type { UseQueryResult } from "@tanstack/react-query";
 import { createContext, type ReactNode, useContext } from "react";
 import { asApiError } from "../api/http";
-import { Button, Loading, ProblemNote } from "./basics";
+import { Button, Loading, ProblemNote, useConnection } from "./basics";
 import { createSlot } from "./slot";
 import type { Tone } from "./tone";
 
@@ -96,16 +96,19 @@ export function Loaded<T>({
   label: string;
   children: (data: T) => ReactNode;
 }) {
+  const isMissing = useConnection().state !== "connected" && query.isError && query.data === undefined;
   return (
     <>
       {query.isLoading && <Loading label={label} />}
       {query.error && (
         <ProblemNote
           error={asApiError(query.error)}
+          isRefresh={query.data !== undefined}
           action={<Button onClick={() => void query.refetch()}>Try again</Button>}
         />
       )}
       {query.data !== undefined && children(query.data)}
+      {isMissing && <p className="hint">Failed to load {label}.</p>}
     </>
   );
 }

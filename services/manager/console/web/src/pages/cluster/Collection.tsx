@@ -9,7 +9,7 @@ export function Collection({ of, label, empty, children }: Props) {
   if (of.phase === "loading") return of.error ? <ProblemNote error={of.error} /> : <Loading label={label} />;
   return (
     <>
-      {of.error && <ProblemNote error={of.error} />}
+      {of.error && <ProblemNote error={of.error} isRefresh />}
       {of.truncated && <Note>Showing only {MAX_ITEMS} items. Use kubectl to list all of them.</Note>}
       {of.items.length === 0 && !of.error ? empty : children}
     </>
