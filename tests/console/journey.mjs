@@ -266,10 +266,7 @@ function journey({ browser, watched, directory, kubectl }) {
         await field(page, "Key of label 1").fill("team");
         await field(page, "Value of label 1").fill("a/b");
         await button(page, "Save").click();
-        await page
-          .getByRole("alert")
-          .getByText(/^labels › team: /)
-          .waitFor();
+        await page.getByRole("alert").getByText("Check the field “Labels”.").waitFor();
         await page
           .getByRole("group", { name: "Labels", exact: true })
           .getByText(/at most 63 letters/)
@@ -399,7 +396,7 @@ function journey({ browser, watched, directory, kubectl }) {
         await button(page, "Edit the access of All viewers").click();
         await toggle(page, "The whole cluster").click();
         await button(page, "Save").click();
-        await page.getByRole("alert").getByText("Choose at least one").waitFor();
+        await page.locator(".dialog").getByText("Choose at least one").waitFor();
         await checkbox(page, "default").click();
         await checkPage("share");
         await submitDialog(page, "Save");

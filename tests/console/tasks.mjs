@@ -25,7 +25,7 @@ const CLUSTER = "/organizations/demo/clusters/demo";
 
 await runArea((area) => {
   const { url, apply, kubectl, kubectlWith, directory } = area;
-  let page, api, member;
+  let page, api, member, expectResponse;
   const open = (path) => page.goto(`${url}/o/demo/clusters/demo${path}`);
   const consequences = () => page.getByRole("list", { name: "What will happen" });
   /** Starts on the overview, and counts the clicks that the browser gets. */
@@ -51,6 +51,7 @@ await runArea((area) => {
         await operatorApi("POST", `${CLUSTER}/nodepools`, { name: "workers", size: 0 });
         const admin = await join(area, operatorApi, "demo", "ann", "admin");
         page = admin.page;
+        expectResponse = admin.expectResponse;
         api = apiOf(admin.context);
         member = await join(area, api, "demo", "bob", "developer");
         await area.page.goto("about:blank");
@@ -81,6 +82,13 @@ await runArea((area) => {
         await field(page, "Maximum machines").fill("");
         await button(page, "Save").click();
         await page.locator(".dialog :invalid").first().waitFor({ state: "attached" });
+
+        await field(page, "Minimum machines").fill("5");
+        await field(page, "Maximum machines").fill("2");
+        expectResponse(422, "/dry-runs");
+        await button(page, "Save").click();
+        await page.getByRole("alert").getByText("Check the field “Maximum machines”.").waitFor();
+        assert.equal(await page.getByText("must be at least the minimum number of machines").count(), 1);
         assert.equal((await api("GET", `${CLUSTER}/nodepools/workers`)).config.autoscaling.max_size, 4);
         await toggle(page, "Autoscaling").click();
         await submitDialog(page, "Save");

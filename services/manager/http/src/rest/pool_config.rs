@@ -182,7 +182,10 @@ fn check_values(config: &NodePoolConfig) -> ApiResult<()> {
         // Any default would surprise: it would raise the cost of a small pool, and delete machines of a large one.
         let outcome = match autoscaling.max_size {
             None => Err("is required; to turn autoscaling off, remove all of autoscaling"),
-            Some(max) => require(autoscaling.min_size.unwrap_or(0) <= max, "must not be less than min_size"),
+            Some(max) => require(
+                autoscaling.min_size.unwrap_or(0) <= max,
+                "must be at least the minimum number of machines",
+            ),
         };
         errors.check("/config/autoscaling/max_size", outcome);
     }

@@ -18,7 +18,7 @@ import type { ApiError } from "../api/http";
 import { age } from "../kube/format";
 import { useNow } from "./clock";
 import { Icon, type IconName } from "./icons";
-import { FieldErrors, type Submit, useFieldError } from "./submit";
+import { FieldErrors, type Submit, summarize, useFieldError } from "./submit";
 import { type Tone, toneOf } from "./tone";
 import { formatTime } from "./units";
 
@@ -50,10 +50,11 @@ type FormProps = { form: Submit; className?: string; buttons: ReactNode; childre
 
 /** Renders a form's fields, its last error (at the affected fields and as a summary), and its buttons. */
 export function Form({ form, className, buttons, children }: FormProps) {
+  const [labels] = useState(() => new Map<string, string>());
   return (
     <form onSubmit={form.onSubmit} className={className}>
-      <FieldErrors value={form.error?.fields ?? []}>{children}</FieldErrors>
-      {form.error && <ProblemNote error={form.error} />}
+      <FieldErrors value={{ problems: form.error?.fields ?? [], labels }}>{children}</FieldErrors>
+      {form.error && <ProblemNote error={form.error} labels={labels} isSubmission />}
       {buttons}
     </form>
   );
@@ -71,7 +72,7 @@ export type FieldProps = {
 /** Provides a field's label and hint. A validation error from the server replaces the hint. */
 export function useField(name: string | undefined, { label, hint, compact, hideLabel }: FieldProps) {
   const id = useId();
-  const error = useFieldError(name);
+  const error = useFieldError(name, label);
   const frame = (input: ReactNode) => (
     <div className={compact ? "field compact" : "field"}>
       <label id={`${id}-label`} htmlFor={id} className={hideLabel ? "visually-hidden" : undefined}>

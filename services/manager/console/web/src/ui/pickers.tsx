@@ -122,7 +122,7 @@ export function MultiField(props: MultiProps) {
 
 function Checkboxes({ name, label, hint, options, value, onChange }: MultiProps) {
   const id = useId();
-  const error = useFieldError(name);
+  const error = useFieldError(name, label);
   // A stored value may no longer be offered, and must still be removable.
   const all = [...new Set([...options.map((one) => one.value), ...value])];
   const toggle = (changed: string, checked: boolean) =>
