@@ -3,6 +3,7 @@ import {
   age,
   bytes,
   externalAddress,
+  loadBalancerUrl,
   hasRun,
   memory,
   nodeStatus,
@@ -175,3 +176,13 @@ test.each([
 });
 
 test("bytes below a kibibyte stay whole", () => expect(bytes(12)).toBe("12 B"));
+
+test.each([
+  ["LoadBalancer", { port: 80 }, "http://192.0.2.1:80"],
+  ["LoadBalancer", { port: 443 }, "https://192.0.2.1:443"],
+  ["LoadBalancer", { port: 9000, name: "https-admin" }, "https://192.0.2.1:9000"],
+  ["LoadBalancer", { port: 53, protocol: "UDP" }, undefined],
+  ["ClusterIP", { port: 80 }, undefined],
+])("the link of a %s with the port %j", (type, port, expected) => {
+  expect(loadBalancerUrl(service({ type, ports: [port] }), `192.0.2.1:${port.port}`)).toBe(expected);
+});

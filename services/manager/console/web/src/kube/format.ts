@@ -241,6 +241,14 @@ export function serviceAddresses({ metadata, spec, status }: Service): string[] 
   return ports.length === 0 ? hosts : hosts.flatMap((host) => ports.map(({ port }) => `${host}:${port}`));
 }
 
+/** Returns the URL of one of a load balancer's {@link serviceAddresses}, unless its port is not TCP. */
+export function loadBalancerUrl({ spec }: Service, address: string): string | undefined {
+  const port = spec?.ports?.find((one) => address.endsWith(`:${one.port}`) && (one.protocol ?? "TCP") === "TCP");
+  if (spec?.type !== "LoadBalancer" || !port) return undefined;
+  const isSecure = [443, 8443].includes(port.port) || port.name?.startsWith("https");
+  return `${isSecure ? "https" : "http"}://${address}`;
+}
+
 /** Returns a Service's external address as kubectl prints it, or `undefined` for internal Service types. */
 export function externalAddress(service: Service): string | undefined {
   switch (service.spec?.type) {

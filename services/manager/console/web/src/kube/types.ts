@@ -95,7 +95,7 @@ export type Service = KubeObject & {
     type?: string;
     clusterIP?: string;
     externalName?: string;
-    ports?: { port: number; protocol?: string; nodePort?: number }[];
+    ports?: { name?: string; port: number; protocol?: string; nodePort?: number }[];
   };
   status?: { loadBalancer?: { ingress?: { ip?: string; hostname?: string }[] } };
 };

@@ -94,41 +94,12 @@ function SearchButton() {
   );
 }
 
-/** A menu cannot be searched. The link to all items, and the palette, have the rest. */
-const MAX_SWITCHER_ENTRIES = 15;
-
-type SwitcherProps = {
-  noun: string;
-  current: string | undefined;
-  names: readonly string[];
-  urlOf: (name: string) => string;
-  /** The page that lists all items. */
-  all?: { text: string; url: string } | undefined;
-};
-
-export function Switcher({ noun, current, names, urlOf, all }: SwitcherProps) {
-  const navigate = useNavigate();
-  const shown = all ? names.slice(0, MAX_SWITCHER_ENTRIES) : names;
-  const entries: MenuEntry[] = shown.map((name) => ({
-    text: name,
-    checked: name === current,
-    onSelect: () => void navigate({ to: urlOf(name) }),
-  }));
-  if (all) entries.push("separator", { text: all.text, onSelect: () => void navigate({ to: all.url }) });
-  const trigger = (
-    <Button variant="quiet" className="switcher">
-      {current && <span className="visually-hidden">{noun}: </span>}
-      <span>{current ?? `${noun}s`}</span> <Icon name="chevron" />
-    </Button>
-  );
-  return <DropMenu align="start" trigger={trigger} entries={[{ heading: `${noun}s` }, ...entries]} />;
-}
-
 function OrganizationSwitcher() {
-  const { operator, memberships } = useIdentity();
+  const { operator, support, memberships } = useIdentity();
+  const isStaff = operator || support === true;
   const { org } = useParams({ strict: false });
-  const all = useQuery({ ...organizationsQuery, enabled: operator });
-  const names = operator ? (all.data ?? []).map((one) => one.name) : memberships.map((one) => one.organization);
+  const all = useQuery({ ...organizationsQuery, enabled: isStaff });
+  const names = isStaff ? (all.data ?? []).map((one) => one.name) : memberships.map((one) => one.organization);
   if (names.length === 0 && !org) return null;
   return (
     <Switcher

@@ -4,6 +4,7 @@ import { type ColumnDef, getCoreRowModel, getSortedRowModel, useReactTable } fro
 import { useVirtualizer } from "@tanstack/react-virtual";
 import { type ReactNode, useDeferredValue, useMemo, useRef, useState } from "react";
 import { Empty } from "./basics";
+import { useColumnWidths } from "./columnWidths";
 import { Checkbox } from "./controls";
 import { Icon } from "./icons";
 import { useSearchParam } from "./search";
@@ -13,10 +14,8 @@ export type Column<T> = {
   title: string;
   /** The value to sort by. The filter searches strings. Without `cell`, it is also what the column shows. */
   value?: (row: T) => string | number;
-  /** One line. Longer content is cut off. */
+  /** One line. The column is as wide as its content, and the widest columns are cut if room is missing. */
   cell?: (row: T) => ReactNode;
-  /** The minimum width in rem, by default 10. Spare room is shared in proportion. */
-  width?: number;
 };
 
 type Props<T> = {
@@ -38,7 +37,6 @@ type Props<T> = {
 
 /** Must match `.data-table tr` in the style sheet. */
 const ROW_HEIGHT_PX = 42;
-const SELECTION_WIDTH_REM = 2.8;
 const collator = new Intl.Collator("en", { numeric: true });
 
 export function DataTable<T>({ label, rows, columns, id, empty, filterParam, keywords, toolbar, selection }: Props<T>) {
@@ -92,7 +90,7 @@ export function DataTable<T>({ label, rows, columns, id, empty, filterParam, key
   });
   const visible = virtualizer.getVirtualItems();
   const spacer = (height: number) => height > 0 && <tr aria-hidden style={{ height }} />;
-  const totalWidth = columns.reduce((sum, { width = 10 }) => sum + width, selection ? SELECTION_WIDTH_REM : 0);
+  useColumnWidths(frame);
 
   const [selectedIds, setSelectedIds] = useState<ReadonlySet<string>>(new Set());
   const selected = selectedIds.size === 0 ? [] : data.filter((row) => selectedIds.has(id(row)));
@@ -130,11 +128,11 @@ export function DataTable<T>({ label, rows, columns, id, empty, filterParam, key
         <Empty title="Nothing matches the filter">Change or clear the filter.</Empty>
       )}
       <div className="table-frame data-table" ref={frame} tabIndex={0} hidden={data.length === 0}>
-        <table aria-label={label} aria-rowcount={sorted.length + 1} style={{ minWidth: `${totalWidth}rem` }}>
+        <table aria-label={label} aria-rowcount={sorted.length + 1}>
           <thead>
             <tr aria-rowindex={1}>
               {selection && (
-                <th scope="col" className="select-cell" style={{ width: `${SELECTION_WIDTH_REM}rem` }}>
+                <th scope="col" className="select-cell">
                   <Checkbox
                     hideLabel
                     label="Select all"
@@ -144,14 +142,14 @@ export function DataTable<T>({ label, rows, columns, id, empty, filterParam, key
                   />
                 </th>
               )}
-              {columns.map(({ title, value, width = 10 }, index) => {
+              {columns.map(({ title, value }, index) => {
                 const column = table.getColumn(String(index));
                 const order = column?.getIsSorted();
                 return (
                   <th
                     key={index}
                     scope="col"
-                    style={{ width: `${(100 * width) / totalWidth}%` }}
+                    className={index === 0 || !title ? "kept" : undefined}
                     aria-sort={order ? (order === "asc" ? "ascending" : "descending") : undefined}
                   >
                     {value ? (

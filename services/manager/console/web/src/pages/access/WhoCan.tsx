@@ -44,11 +44,11 @@ function Via({ grant: { binding, via } }: { grant: Grant }) {
 }
 
 const columns: readonly Column<Grant & { id: string }>[] = [
-  { title: "Subject", value: (grant) => grant.subject, width: 17 },
-  { title: "Kind", value: (grant) => grant.kind, width: 9 },
-  { title: "Stands for", value: (grant) => grant.people, width: 16 },
-  { title: "Allowed by", value: (grant) => grant.via, cell: (grant) => <Via grant={grant} />, width: 16 },
-  { title: "Objects", value: (grant) => grant.names.join(", ") || "All", width: 6 },
+  { title: "Subject", value: (grant) => grant.subject },
+  { title: "Kind", value: (grant) => grant.kind },
+  { title: "Stands for", value: (grant) => grant.people },
+  { title: "Allowed by", value: (grant) => grant.via, cell: (grant) => <Via grant={grant} /> },
+  { title: "Objects", value: (grant) => grant.names.join(", ") || "All" },
 ];
 
 export default function WhoCan({ path }: { path: string }) {

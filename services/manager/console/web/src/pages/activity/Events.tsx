@@ -30,16 +30,15 @@ const typeBadge = (event: Event) => (
 );
 
 const columns: readonly Column<Event>[] = [
-  { title: "Last seen", width: 7, value: (event) => -eventTime(event), cell: lastSeen },
-  { title: "Type", width: 7.5, value: (event) => event.type ?? "", cell: typeBadge },
-  { title: "Reason", width: 11, value: (event) => event.reason ?? "" },
+  { title: "Last seen", value: (event) => -eventTime(event), cell: lastSeen },
+  { title: "Type", value: (event) => event.type ?? "", cell: typeBadge },
+  { title: "Reason", value: (event) => event.reason ?? "" },
   {
     title: "Object",
-    width: 13,
     value: objectText,
     cell: (event) => <ObjectLink of={event.involvedObject ?? {}}>{objectText(event)}</ObjectLink>,
   },
-  { title: "Message", width: 24, value: (event) => event.message ?? "" },
+  { title: "Message", value: (event) => event.message ?? "" },
 ];
 
 const namespaceOf = (event: Event) => event.metadata.namespace ?? "";

@@ -16,7 +16,7 @@ import { NotFound } from "../Failed";
 import { ClusterSlot, ConnectSlot, Frame, useUrlBelow } from "../Frame";
 import { locate } from "../navigation";
 import { ClusterState } from "../organization/Clusters";
-import { Switcher } from "../Shell";
+import { Switcher } from "../Switcher";
 import { Connect } from "./Connect";
 import { ClusterContext, ownNamespacesQuery } from "./context";
 import { ClusterNotes } from "./Notes";

@@ -24,18 +24,17 @@ export default function NodeList() {
     const counts = new Map<string | undefined, number>();
     for (const { spec } of pods.items) counts.set(spec?.nodeName, (counts.get(spec?.nodeName) ?? 0) + 1);
     return [
-      { ...nameColumn("nodes"), width: 14 },
+      nameColumn("nodes"),
       stateColumn("nodes"),
-      { title: "Version", width: 7, value: (node) => node.status?.nodeInfo?.kubeletVersion ?? "" },
-      { title: "Address", width: 9, value: nodeAddress },
-      { title: "CPU", width: 4.5, value: (node) => quantity(node.status?.allocatable?.cpu) },
+      { title: "Version", value: (node) => node.status?.nodeInfo?.kubeletVersion ?? "" },
+      { title: "Address", value: nodeAddress },
+      { title: "CPU", value: (node) => quantity(node.status?.allocatable?.cpu) },
       {
         title: "Memory",
-        width: 7,
         value: (node) => quantity(node.status?.allocatable?.memory),
         cell: (node) => memory(node.status?.allocatable?.memory),
       },
-      { title: "Pods", width: 4.5, value: (node) => counts.get(node.metadata.name) ?? 0 },
+      { title: "Pods", value: (node) => counts.get(node.metadata.name) ?? 0 },
       createdColumn,
     ];
   }, [pods.items]);

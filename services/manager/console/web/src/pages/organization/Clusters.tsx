@@ -42,7 +42,6 @@ export default function Clusters() {
     (): Column<Cluster>[] => [
       {
         title: "Name",
-        width: 14,
         value: (one) => one.name,
         cell: (one) => (
           <Link to="/o/$org/clusters/$cluster" params={{ org, cluster: one.name }}>

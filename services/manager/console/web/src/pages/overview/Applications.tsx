@@ -1,13 +1,14 @@
 /** The long-running workloads of a cluster, with the addresses at which they are reached. */
 
 import { Link } from "@tanstack/react-router";
-import { externalAddress, readyCount, recordsOf, serviceAddresses } from "../../kube/format";
+import { externalAddress, readyCount, recordsOf } from "../../kube/format";
 import { podTemplate, selects } from "../../kube/related";
 import type { AnyObject } from "../../kube/types";
 import type { WorkloadRow } from "../../kube/workloads";
 import { Badge, Card, StatusBadge, Table } from "../../ui/basics";
 import { useLinks } from "../cluster/links";
 import { NameLink } from "../resources/columns";
+import { Addresses, addressesOf } from "../resources/facts";
 import { useSideCollection } from "../resources/hooks";
 
 /** The Workloads page has the rest. */
@@ -53,8 +54,9 @@ export function Applications({
     );
     // The addresses that work from outside come first.
     own.sort((a, b) => Number(a.spec?.type === "ClusterIP") - Number(b.spec?.type === "ClusterIP"));
-    const all = [...own.flatMap((service) => ingressHosts(service, ingresses)), ...own.flatMap(serviceAddresses)];
-    if (all.length > 0) return <code>{all.slice(0, MAX_ADDRESSES).join(", ")}</code>;
+    const hosts = own.flatMap((service) => ingressHosts(service, ingresses));
+    const all = [...hosts.map((text) => ({ text })), ...own.flatMap(addressesOf)];
+    if (all.length > 0) return <Addresses of={all.slice(0, MAX_ADDRESSES)} />;
     return own.some((service) => externalAddress(service) === "<pending>") ? (
       <Badge tone="busy">Waiting for a load balancer</Badge>
     ) : (

@@ -29,18 +29,17 @@ function ReleaseLink({ release, revision, children }: { release: string; revisio
 const releaseColumns: readonly Column<Release>[] = [
   {
     title: "Name",
-    width: 16,
     value: ({ name }) => name,
     cell: ({ id, name }) => <ReleaseLink release={id}>{name}</ReleaseLink>,
   },
   { title: "Namespace", value: ({ namespace }) => namespace },
   { title: "Status", value: ({ latest }) => latest.status, cell: ({ latest }) => statusBadge(latest) },
-  { title: "Revision", width: 7, value: ({ latest }) => latest.number },
+  { title: "Revision", value: ({ latest }) => latest.number },
   ageColumn(({ latest }) => latest.created, "Updated"),
 ];
 
 const objectColumns: readonly Column<Reference>[] = [
-  { title: "Name", width: 16, value: ({ name }) => name, cell: (reference) => <ObjectLink of={reference} /> },
+  { title: "Name", value: ({ name }) => name, cell: (reference) => <ObjectLink of={reference} /> },
   { title: "Kind", value: ({ kind }) => kind },
   { title: "API version", value: ({ apiVersion }) => apiVersion },
 ];

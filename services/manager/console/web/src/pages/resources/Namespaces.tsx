@@ -113,13 +113,12 @@ export default function Namespaces({ path }: { path: string }) {
     return [
       {
         title: "Name",
-        width: 12,
         value: (name) => name,
         cell: (name) => (isComplete ? <Link {...links.object("namespaces", { name })}>{name}</Link> : name),
       },
-      { title: "Quota", width: 20, cell: (name) => <QuotaSummary namespace={name} /> },
-      ...(entries ? [{ title: "Shared with", width: 18, value: people }] : []),
-      { title: "", width: 21, cell: actions },
+      { title: "Quota", cell: (name) => <QuotaSummary namespace={name} /> },
+      ...(entries ? [{ title: "Shared with", value: people }] : []),
+      { title: "", cell: actions },
     ];
   }, [entries, isComplete, mayShare]);
 

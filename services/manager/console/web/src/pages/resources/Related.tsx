@@ -57,8 +57,8 @@ export function References({ resource, object }: ObjectProps) {
 }
 
 const serviceColumns: readonly Column<AnyObject>[] = [
-  { ...nameColumn("services"), width: 12 },
-  { title: "Address", width: 18, cell: (service) => <ServiceAddress service={service} /> },
+  nameColumn("services"),
+  { title: "Address", cell: (service) => <ServiceAddress service={service} /> },
   { title: "Type", value: (service) => service.spec?.type ?? "" },
   { title: "Ports", value: servicePorts },
 ];
@@ -83,8 +83,8 @@ const podColumns: readonly Column<AnyObject>[] = [
   nameColumn("pods"),
   namespaceColumn,
   stateColumn("pods"),
-  { title: "Ready", width: 6, value: podReady },
-  { title: "Restarts", width: 7, value: podRestarts },
+  { title: "Ready", value: podReady },
+  { title: "Restarts", value: podRestarts },
   createdColumn,
 ];
 
@@ -141,14 +141,13 @@ export function OwnerTree({ rows, current }: { rows: readonly TreeRow[]; current
     );
     const { value: _, ...age } = ageColumn<TreeRow>(({ object }) => object.metadata.creationTimestamp);
     return [
-      { title: "Name", width: 20, cell: name },
+      { title: "Name", cell: name },
       { title: "Kind", cell: (row) => types?.find((one) => one.id === row.resource)?.kind },
       {
         title: "Status",
-        width: 12,
         cell: ({ resource, object }) => <ObjectState resource={resource} object={object} />,
       },
-      { title: "Ready", width: 6, cell: ({ resource, object }) => readyCount(resource, object) },
+      { title: "Ready", cell: ({ resource, object }) => readyCount(resource, object) },
       age,
     ];
   }, [types, current]);

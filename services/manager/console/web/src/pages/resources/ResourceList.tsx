@@ -20,6 +20,7 @@ import { clusterSections } from "../cluster/sections";
 import { locate } from "../navigation";
 import { CronJobActions, DeleteSelected, isDeletedInBulk } from "./Actions";
 import { compareNames, createdColumn, labelText, nameColumn, namespaceColumn, stateColumn } from "./columns";
+import { ServiceAddress } from "./facts";
 import { usePodColumns } from "./podColumns";
 import { WithResource } from "./WithResource";
 
@@ -39,10 +40,8 @@ const COMPUTED_STATUS = [
 ];
 /** A custom resource can declare any number of columns. */
 const MAX_COLUMNS = 20;
-/** The number of rows that decide the width of a column. */
-const SAMPLED_ROWS = 50;
 
-function printedColumn({ name }: TableColumn, index: number, sample: readonly AnyObject[]): Column<AnyObject> {
+function printedColumn({ name }: TableColumn, index: number): Column<AnyObject> {
   const value = (object: AnyObject) => {
     const cell = cellsOf(object)[index];
     return typeof cell === "number" ? cell : textOf(cell).replace(/^<(none|unset)>$/, "");
@@ -54,8 +53,12 @@ function printedColumn({ name }: TableColumn, index: number, sample: readonly An
       cell: (object) => value(object) !== "" && <Badge tone={wordTone(String(value(object)))}>{value(object)}</Badge>,
     };
   }
-  const characters = Math.max(name.length + 2, ...sample.map((object) => String(value(object)).length));
-  return { title: name, value, width: Math.min(22, Math.ceil(1.6 + characters * 0.55)) };
+  if (name === "External-IP") {
+    const cell = (object: AnyObject) =>
+      object.spec?.type === "LoadBalancer" ? <ServiceAddress service={object} /> : value(object);
+    return { title: name, value, cell };
+  }
+  return { title: name, value };
 }
 
 /** Switches between the types that share a tab, such as Jobs and CronJobs. It offers those that the user may list. */
@@ -87,7 +90,8 @@ function Objects({ resource }: { resource: ApiResource }) {
   const computed = COMPUTED_STATUS.includes(resource.id);
   const objects = useCollection(resourcePath(resource, namespace), {
     table: true,
-    metadataOnly: !computed,
+    // The link to a load balancer needs the Service's ports.
+    metadataOnly: !computed && resource.id !== "services",
     watch: resource.verbs.includes("watch"),
   });
   const title = pluralTitle(resource);
@@ -113,31 +117,28 @@ function Objects({ resource }: { resource: ApiResource }) {
   );
 
   const podColumns = usePodColumns(resource.id === "pods", namespace);
-  // biome-ignore lint/correctness/useExhaustiveDependencies: The table would jump if the widths followed the rows.
   const columns = useMemo((): Column<AnyObject>[] => {
     const place = resource.namespaced && !namespace ? [namespaceColumn] : [];
-    if (podColumns) return [{ ...nameColumn("pods"), width: 13 }, ...podColumns.toSpliced(1, 0, ...place)];
+    if (podColumns) return [nameColumn("pods"), ...podColumns.toSpliced(1, 0, ...place)];
 
     const omitted = ["Name", "Namespace", "Age", "Created At", ...(computed ? ["Status", "Suspend", "Timezone"] : [])];
-    const sample = objects.items.slice(0, SAMPLED_ROWS);
     const printed = (objects.columns ?? []).flatMap((column, index) =>
-      column.priority || omitted.includes(column.name) ? [] : [printedColumn(column, index, sample)],
+      column.priority || omitted.includes(column.name) ? [] : [printedColumn(column, index)],
     );
     const state = computed ? [stateColumn(resource.id)] : [];
     const actions: Column<AnyObject> = {
       title: "",
-      width: 14,
       cell: (object) => <CronJobActions quiet resource={resource} object={object} />,
     };
     const isCronJob = resource.id === "cronjobs.batch";
     return [
-      { ...nameColumn(resource.id), ...(isCronJob && { width: 12 }) },
+      nameColumn(resource.id),
       ...state,
       ...place,
       ...printed.slice(0, MAX_COLUMNS),
       isCronJob ? actions : createdColumn,
     ];
-  }, [resource, namespace, podColumns, objects.columns, objects.items.length === 0]);
+  }, [resource, namespace, podColumns, objects.columns, computed]);
 
   const create = resource.verbs.includes("create") && can("create", resource.group, resource.plural) && (
     <Link {...links.tab("create", { resource: resource.id })} className="button primary">

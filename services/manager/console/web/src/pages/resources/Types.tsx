@@ -14,11 +14,11 @@ function TypeLink({ resource }: { resource: ApiResource }) {
 }
 
 const columns: readonly Column<ApiResource>[] = [
-  { title: "Type", width: 18, value: pluralTitle, cell: (resource) => <TypeLink resource={resource} /> },
-  { title: "Origin", width: 7, value: (resource) => (isCustom(resource.id) ? "Custom" : "Built in") },
-  { title: "API version", width: 18, value: (resource) => resource.apiVersion },
-  { title: "Scope", width: 8, value: (resource) => (resource.namespaced ? "Namespace" : "Cluster") },
-  { title: "Short names", width: 8, value: (resource) => resource.shortNames.join(", ") },
+  { title: "Type", value: pluralTitle, cell: (resource) => <TypeLink resource={resource} /> },
+  { title: "Origin", value: (resource) => (isCustom(resource.id) ? "Custom" : "Built in") },
+  { title: "API version", value: (resource) => resource.apiVersion },
+  { title: "Scope", value: (resource) => (resource.namespaced ? "Namespace" : "Cluster") },
+  { title: "Short names", value: (resource) => resource.shortNames.join(", ") },
 ];
 
 const idOf = (resource: ApiResource) => resource.id;

@@ -20,22 +20,19 @@ import { NamespaceSelect, useNamespace } from "../cluster/NamespaceSelect";
 const columns: readonly Column<WorkloadRow>[] = [
   {
     title: "Name",
-    width: 12,
     value: ({ object }) => object.metadata.name,
     cell: (row) => <NameLink resource={row.resource} object={row.object} />,
   },
   {
     title: "Status",
-    width: 12,
     value: ({ status }) => status?.text ?? "",
     cell: ({ status }) => status && <StatusBadge of={status} />,
   },
-  { title: "Ready", width: 5, value: ({ resource, object }) => readyCount(resource, object) },
-  { title: "Kind", width: 8, value: ({ kind }) => kind },
-  { title: "Namespace", width: 8, value: ({ object }) => object.metadata.namespace ?? "" },
+  { title: "Ready", value: ({ resource, object }) => readyCount(resource, object) },
+  { title: "Kind", value: ({ kind }) => kind },
+  { title: "Namespace", value: ({ object }) => object.metadata.namespace ?? "" },
   {
     title: "Images",
-    width: 13,
     value: ({ resource, object }) =>
       recordsOf(podTemplate(resource, object)?.spec?.containers)
         .map((one) => one.image)

@@ -18,20 +18,17 @@ export function ObjectState({ resource, object }: { resource: string; object: An
 
 export const nameColumn = (resource: string): Column<AnyObject> => ({
   title: "Name",
-  width: 18,
   value: (object) => object.metadata.name,
   cell: (object) => <NameLink resource={resource} object={object} />,
 });
 
 export const namespaceColumn: Column<AnyObject> = {
   title: "Namespace",
-  width: 8,
   value: (object) => object.metadata.namespace ?? "",
 };
 
 export const stateColumn = (resource: string): Column<AnyObject> => ({
   title: "Status",
-  width: 12,
   value: (object) => objectStatus(resource, object)?.text ?? "",
   cell: (object) => <ObjectState resource={resource} object={object} />,
 });
@@ -39,7 +36,6 @@ export const stateColumn = (resource: string): Column<AnyObject> => ({
 export function ageColumn<T>(time: (row: T) => string | undefined, title = "Age"): Column<T> {
   return {
     title,
-    width: title.length > 3 ? 7 : 5,
     value: (row) => -Date.parse(time(row) ?? "") || 0,
     cell: (row) => <Age of={time(row)} />,
   };

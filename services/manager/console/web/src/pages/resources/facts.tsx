@@ -1,8 +1,9 @@
 /** The key facts of an object, by resource type. */
 
-import type { ReactNode } from "react";
+import { Fragment, type ReactNode } from "react";
 import {
   externalAddress,
+  loadBalancerUrl,
   memory,
   nodeAddress,
   podRestarts,
@@ -26,7 +27,36 @@ export const shorten = (text: string) => (text.length > MAX_CHARACTERS ? `${text
 
 export function ServiceAddress({ service }: { service: AnyObject }) {
   if (externalAddress(service) === "<pending>") return <Badge tone="busy">Waiting for a load balancer</Badge>;
-  return <code>{shorten(serviceAddresses(service).join(", "))}</code>;
+  return <Addresses of={addressesOf(service)} />;
+}
+
+/** `url` is set if a browser may be able to open the address. */
+export type Address = { text: string; url?: string | undefined };
+
+export const addressesOf = (service: AnyObject): Address[] =>
+  [...new Set(serviceAddresses(service))].map((text) => ({ text, url: loadBalancerUrl(service, text) }));
+
+/** The list of ports has the rest. */
+const MAX_ADDRESSES = 10;
+
+export function Addresses({ of }: { of: readonly Address[] }) {
+  return (
+    <code>
+      {of.slice(0, MAX_ADDRESSES).map(({ text, url }, index) => (
+        <Fragment key={index}>
+          {index > 0 && ", "}
+          {url ? (
+            <a href={url} target="_blank" rel="noopener noreferrer">
+              {text}
+            </a>
+          ) : (
+            shorten(text)
+          )}
+        </Fragment>
+      ))}
+      {of.length > MAX_ADDRESSES && ", …"}
+    </code>
+  );
 }
 
 /** Returns the fields of `value` that are neither objects nor lists, with `storageClassName` as "Storage class name". */

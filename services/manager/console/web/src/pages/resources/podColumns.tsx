@@ -14,24 +14,19 @@ export function usePodColumns(enabled: boolean, namespace: string | undefined): 
   const usage = usePodUsage(namespace, enabled && mayMeasure).data;
   return useMemo((): Column<AnyObject>[] | undefined => {
     if (!enabled) return undefined;
-    const measured = (
-      title: string,
-      width: number,
-      key: "cpu" | "memory",
-      format: (value: number) => string,
-    ): Column<AnyObject> => {
+    const measured = (title: string, key: "cpu" | "memory", format: (value: number) => string): Column<AnyObject> => {
       const value = ({ metadata }: AnyObject) => usage?.get(`${metadata.namespace}/${metadata.name}`)?.[key] ?? -1;
-      return { title, width, value, cell: (pod) => (value(pod) < 0 ? "–" : format(value(pod))) };
+      return { title, value, cell: (pod) => (value(pod) < 0 ? "–" : format(value(pod))) };
     };
     return [
-      { ...stateColumn("pods"), width: 9.5 },
-      { title: "Ready", width: 5, value: podReady },
-      { title: "Restarts", width: 6, value: podRestarts },
-      measured("CPU", 4.2, "cpu", cores),
-      measured("Memory", 5.8, "memory", bytes),
-      { title: "Node", width: 6.5, value: (pod) => pod.spec?.nodeName ?? "" },
-      { title: "IP", width: 7.6, value: (pod) => pod.status?.podIP ?? "" },
-      { ...createdColumn, width: 4.4 },
+      stateColumn("pods"),
+      { title: "Ready", value: podReady },
+      { title: "Restarts", value: podRestarts },
+      measured("CPU", "cpu", cores),
+      measured("Memory", "memory", bytes),
+      { title: "Node", value: (pod) => pod.spec?.nodeName ?? "" },
+      { title: "IP", value: (pod) => pod.status?.podIP ?? "" },
+      createdColumn,
     ];
   }, [enabled, usage]);
 }
