@@ -1,3 +1,3 @@
 -- An account that signs in with the operator's identity provider has a link to its subject in place of a password's
 -- hash. A link starts with an exclamation mark, which no hash does.
-CREATE UNIQUE INDEX users_by_link ON users (password_hash) WHERE password_hash LIKE '!%';
+CREATE INDEX users_by_link ON users (password_hash) WHERE password_hash LIKE '!%';
