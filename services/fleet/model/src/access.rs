@@ -229,6 +229,10 @@ pub struct CreateOperatorGrant {
     /// tokens, service accounts and single sign-on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster: Option<String>,
+    /// The email address of a person with the support role, who gets the grant instead of the caller.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>, max_length = 254)]
+    pub grantee: Option<crate::EmailAddress>,
     /// Why access is needed. The organization's members see this.
     #[schema(max_length = 200, pattern = "^ *[^\\x00-\\x20\\x7f-\\x9f][^\\x00-\\x1f\\x7f-\\x9f]*$")]
     pub reason: String,
@@ -245,6 +249,9 @@ pub struct OperatorGrant {
     pub id: String,
     /// The operator's user name, as in the cluster's audit log.
     pub operator: String,
+    /// True if the grant is for a person with the support role, who then sees what the organization's viewers see.
+    #[serde(default)]
+    pub read_only: bool,
     /// The cluster's name when the grant was created. Null if the grant covers the whole organization.
     pub cluster: Option<String>,
     #[schema(value_type = Option<String>, format = "uuid")]

@@ -165,14 +165,53 @@ pub struct CreateOperatorAccount {
     /// The person's email address.
     #[schema(value_type = String, max_length = 254, pattern = "^[A-Za-z0-9!#$%&'*+/=?^_`{|}~-]+(\\.[A-Za-z0-9!#$%&'*+/=?^_`{|}~-]+)*@[A-Za-z0-9]([A-Za-z0-9-]{0,61}[A-Za-z0-9])?(\\.[A-Za-z0-9]([A-Za-z0-9-]{0,61}[A-Za-z0-9])?)*$")]
     pub name: EmailAddress,
+    // An older manager knows only operators, and rejects the field.
+    #[serde(default, skip_serializing_if = "StaffRole::is_operator")]
+    pub role: StaffRole,
 }
 
-/// A person who has the operator role, or is invited to it.
+/// The role of a person who works for the fleet's operator. The default is `operator`. Staff do not act as members of
+/// organizations.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum StaffRole {
+    /// Reads the state of organizations, clusters and cells, and changes nothing.
+    Support,
+    /// Full access to the fleet.
+    #[default]
+    Operator,
+}
+
+impl StaffRole {
+    pub fn as_str(self) -> &'static str {
+        match self {
+            StaffRole::Support => "support",
+            StaffRole::Operator => "operator",
+        }
+    }
+
+    fn is_operator(&self) -> bool {
+        *self == StaffRole::Operator
+    }
+}
+
+impl std::str::FromStr for StaffRole {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<StaffRole, String> {
+        let known = [StaffRole::Support, StaffRole::Operator].into_iter().find(|role| role.as_str() == text);
+        known.ok_or_else(|| format!("the role must be operator or support, not {text:?}"))
+    }
+}
+
+/// A person who has a staff role, or is invited to it.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub struct OperatorAccount {
     /// The person's email address.
     #[schema(value_type = String)]
     pub name: EmailAddress,
+    #[serde(default)]
+    pub role: StaffRole,
     /// True until the invitation is accepted. The person has no access until then.
     pub invited: bool,
     /// The invitation code (`rsi_…`). It is returned only on creation, and only if the fleet has no mail server.

@@ -156,6 +156,9 @@ pub struct Identity {
     pub token: Option<ApiToken>,
     /// True if the caller is the operator, who has full access.
     pub operator: bool,
+    /// True if the caller has the read-only support role.
+    #[serde(default)]
+    pub support: bool,
     pub memberships: Vec<Membership>,
 }
 

@@ -62,6 +62,7 @@ mod reference;
 pub mod release_check;
 pub mod replication;
 pub mod safeguards;
+pub mod search;
 pub mod security_policy;
 pub mod settings;
 pub mod shard;

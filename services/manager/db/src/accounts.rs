@@ -2,7 +2,7 @@
 
 use base_clock::Timestamp;
 use base_ids::{OrgId, UserId};
-use fleet_model::accounts::{OperatorAccount, SessionSummary};
+use fleet_model::accounts::{OperatorAccount, SessionSummary, StaffRole};
 use fleet_model::{EmailAddress, User};
 
 use super::organization_members::{delete_sent_invitations, lock_organization};
@@ -26,9 +26,26 @@ pub enum LinkPurpose {
     Recovery,
     /// Accepts the operator role.
     Operator,
+    /// Accepts the support role.
+    Support,
 }
 
 impl LinkPurpose {
+    /// Returns the purpose of an invitation to `role`.
+    pub fn invitation_to(role: StaffRole) -> LinkPurpose {
+        match role {
+            StaffRole::Operator => LinkPurpose::Operator,
+            StaffRole::Support => LinkPurpose::Support,
+        }
+    }
+
+    /// Returns the role to which the link invites, if it is such an invitation.
+    pub fn staff_role(self) -> Option<StaffRole> {
+        [StaffRole::Operator, StaffRole::Support]
+            .into_iter()
+            .find(|role| LinkPurpose::invitation_to(*role) == self)
+    }
+
     pub fn as_str(self) -> &'static str {
         match self {
             LinkPurpose::SignUp => "sign-up",
@@ -36,6 +53,7 @@ impl LinkPurpose {
             LinkPurpose::Reset => "reset",
             LinkPurpose::Recovery => "recovery",
             LinkPurpose::Operator => "operator",
+            LinkPurpose::Support => "support",
         }
     }
 }
@@ -63,10 +81,11 @@ pub struct ProvenAccount {
 
 impl FromColumn for LinkPurpose {
     fn from_column(row: &DbRow, column: &str) -> Result<LinkPurpose, sqlx::Error> {
-        use LinkPurpose::{Operator, Recovery, Reset, SignUp, Verification};
+        use LinkPurpose::{Operator, Recovery, Reset, SignUp, Support, Verification};
         let stored: String = row.get(column)?;
-        let purpose =
-            [SignUp, Verification, Reset, Recovery, Operator].into_iter().find(|one| one.as_str() == stored);
+        let purpose = [SignUp, Verification, Reset, Recovery, Operator, Support]
+            .into_iter()
+            .find(|one| one.as_str() == stored);
         purpose.ok_or_else(|| undecodable(column, "is unknown"))
     }
 }
@@ -82,7 +101,29 @@ from_row!(SessionSummary {
     expires_at: "expires_ms",
 });
 
-from_row!(OperatorAccount { name: "email", invited, secret = None });
+from_row!(OperatorAccount { name: "email", role, invited, secret = None });
+
+impl FromColumn for StaffRole {
+    fn from_column(row: &DbRow, column: &str) -> Result<StaffRole, sqlx::Error> {
+        row.get::<String>(column)?.parse().map_err(|error| undecodable(column, error))
+    }
+}
+
+/// Selects the staff role of the user `u`, or NULL.
+macro_rules! staff_role_of_user {
+    () => {
+        "CASE WHEN u.is_operator = 1 THEN 'operator' WHEN u.is_support = 1 THEN 'support' END"
+    };
+}
+pub(crate) use staff_role_of_user;
+
+struct StaffRoleRow(Option<StaffRole>);
+
+from_row!(StaffRoleRow("role"));
+
+fn select_staff_role(user: UserId) -> super::SqlStatement {
+    sql(concat!("SELECT ", staff_role_of_user!(), " AS role FROM users u WHERE u.id = $1")).bind(user)
+}
 
 struct IdRow<T>(T);
 
@@ -127,10 +168,11 @@ impl ManagerDb {
         .await
     }
 
-    /// Returns true if the address is known to belong to the account's holder. An operator's always is.
+    /// Returns true if the address is known to belong to the account's holder. That of staff always is.
     pub async fn is_verified(&self, user: UserId) -> Result<bool, DbError> {
-        let count =
-            sql("SELECT COUNT(*) AS n FROM users WHERE id = $1 AND (email_verified = 1 OR is_operator = 1)");
+        let count = sql(
+            "SELECT COUNT(*) AS n FROM users WHERE id = $1 AND (email_verified = 1 OR is_operator = 1 OR is_support = 1)",
+        );
         Ok(self.one::<CountRow>(count.bind(user)).await?.is_some_and(|count| count.0 > 0))
     }
 
@@ -154,6 +196,10 @@ impl ManagerDb {
     ) -> Result<bool, DbError> {
         let mut tx = self.begin().await?;
         let user = account.user.id;
+        // A staff role from a group ends with the link, because nothing would take it away later.
+        let demote = sql("UPDATE users SET is_operator = 0, is_support = 0 WHERE id = $1 AND password_hash LIKE '!%'");
+        tx.run(demote.bind(user)).await?;
+
         let update = sql("UPDATE users SET password_hash = $2,
                  email_verified = CASE WHEN $3 = 1 THEN 1 ELSE email_verified END
              WHERE id = $1 AND password_hash IS NOT NULL");
@@ -192,13 +238,17 @@ impl ManagerDb {
         self.all(select.bind(user).bind(now)).await
     }
 
-    /// Lists all operators, and the people who are invited to become one.
-    pub async fn operators(&self, now: Timestamp) -> Result<Vec<OperatorAccount>, DbError> {
-        let select = sql("SELECT email, CAST(0 AS BIGINT) AS invited FROM users WHERE is_operator = 1
-             UNION SELECT email, CAST(1 AS BIGINT) AS invited FROM email_links
-                 WHERE purpose = 'operator' AND expires_ms > $1
-                     AND email NOT IN (SELECT email FROM users WHERE is_operator = 1)
-             ORDER BY email");
+    /// Lists all staff, and the people who are invited to a staff role.
+    pub async fn staff(&self, now: Timestamp) -> Result<Vec<OperatorAccount>, DbError> {
+        let select = sql(concat!(
+            "SELECT email, ",
+            staff_role_of_user!(),
+            " AS role, CAST(0 AS BIGINT) AS invited FROM users u WHERE is_operator = 1 OR is_support = 1
+             UNION SELECT email, purpose AS role, CAST(1 AS BIGINT) AS invited FROM email_links
+                 WHERE purpose IN ('operator', 'support') AND expires_ms > $1
+                     AND email NOT IN (SELECT email FROM users WHERE is_operator = 1 OR is_support = 1)
+             ORDER BY email"
+        ));
         self.all(select.bind(now)).await
     }
 
@@ -225,22 +275,33 @@ impl ManagerDb {
         if !use_link(&mut tx, link).await? || !store_account(&mut tx, account, link.mailed).await? {
             return Ok(false);
         }
-        // An operator does not act as a member any more.
-        for organization in lock_organizations_of(&mut tx, account.user.id).await? {
-            keep_emergency_admin(&mut tx, organization, account.user.id).await?;
+        let role = link.purpose.staff_role();
+        if change_staff_role(&mut tx, account.user.id, role, account.proven_at).await?
+            != MemberChangeOutcome::Done
+        {
+            return Ok(false);
         }
-        // The older sessions were started without this role.
-        tx.run(sql("DELETE FROM sessions WHERE user_id = $1").bind(account.user.id)).await?;
-        tx.run(sql("UPDATE users SET is_operator = 1 WHERE id = $1").bind(account.user.id)).await?;
         tx.commit().await.map(|()| true)
     }
 
-    /// Withdraws the operator role or the invitation to it, and ends the account's credentials.
-    pub async fn remove_operator(
+    /// Withdraws a staff role or the invitation to it, and ends the account's credentials.
+    pub async fn remove_staff(
         &self,
         email: &EmailAddress,
         now: Timestamp,
     ) -> Result<MemberChangeOutcome, DbError> {
+        let mut tx = self.begin_staff_change().await?;
+        let invitations = delete_links(&mut tx, email, LinkPurpose::Operator).await?;
+        let select = sql("SELECT id FROM users WHERE email = $1 AND (is_operator = 1 OR is_support = 1)");
+        let outcome = match tx.one::<IdRow<UserId>>(select.bind(email.as_str())).await? {
+            Some(IdRow(user)) => change_staff_role(&mut tx, user, None, now).await?,
+            None if invitations == 0 => MemberChangeOutcome::Missing,
+            None => MemberChangeOutcome::Done,
+        };
+        tx.commit().await.map(|()| outcome)
+    }
+
+    async fn begin_staff_change(&self) -> Result<DbTransaction, DbError> {
         let mut tx = self.begin().await?;
         // Two operators must not remove each other. An update of their rows would count as a change in the journal.
         super::journal::lock_state(&mut tx).await?;
@@ -294,7 +355,10 @@ async fn delete_links(
     email: &EmailAddress,
     purpose: LinkPurpose,
 ) -> Result<u64, DbError> {
-    let delete = sql("DELETE FROM email_links WHERE email = $1 AND purpose = $2");
+    let delete = match purpose.staff_role() {
+        Some(_) => sql("DELETE FROM email_links WHERE email = $1 AND purpose IN ($2, 'operator', 'support')"),
+        None => sql("DELETE FROM email_links WHERE email = $1 AND purpose = $2"),
+    };
     tx.run(delete.bind(email.as_str()).bind(purpose.as_str())).await
 }
 
@@ -354,11 +418,11 @@ pub(crate) async fn people_of(tx: &mut DbTransaction, organization: OrgId) -> Re
     tx.all(select.bind(organization)).await
 }
 
-/// Erases the account, unless it is an operator's or belongs to an organization. If an organization has invited the
+/// Erases the account, unless it has a staff role or belongs to an organization. If an organization has invited the
 /// address, only the address remains.
 pub(crate) async fn erase_if_unused(tx: &mut DbTransaction, user: &User) -> Result<(), DbError> {
     let clear = sql("UPDATE users SET name = '', password_hash = NULL, email_verified = 0
-         WHERE id = $1 AND is_operator = 0
+         WHERE id = $1 AND is_operator = 0 AND is_support = 0
              AND NOT EXISTS (SELECT 1 FROM members WHERE user_id = $1 AND invited = 0)");
     if tx.run(clear.bind(user.id)).await? == 0 {
         return Ok(());

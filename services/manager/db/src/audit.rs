@@ -28,11 +28,11 @@ from_row!(OverfullOrganization("organization_id"));
 
 /// An account with one of its organizations, if it has any.
 pub struct AccountMembership {
-    pub is_operator: bool,
+    pub is_staff: bool,
     pub organization: Option<OrgId>,
 }
 
-from_row!(AccountMembership { is_operator, organization: "organization_id" });
+from_row!(AccountMembership { is_staff, organization: "organization_id" });
 
 /// Builds the statement that reduces the events in `$scope` to the number `$1`. It deletes the oldest events of the
 /// `$source` that has the most, so one source cannot displace the events of the others.
@@ -106,7 +106,7 @@ impl ManagerDb {
         &self,
         email: &EmailAddress,
     ) -> Result<Vec<AccountMembership>, DbError> {
-        let select = sql("SELECT u.is_operator, m.organization_id
+        let select = sql("SELECT u.is_operator + u.is_support AS is_staff, m.organization_id
              FROM users u LEFT JOIN members m ON m.user_id = u.id AND m.invited = 0
              WHERE u.email = $1 AND u.password_hash IS NOT NULL");
         self.all(select.bind(email.as_str())).await

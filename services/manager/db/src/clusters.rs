@@ -284,6 +284,31 @@ impl ManagerDb {
         .await
     }
 
+    /// Lists the clusters of all organizations by name and ID, starting after that pair.
+    pub async fn fleet_clusters(&self, after: (&str, &str), limit: i64) -> Result<Vec<Cluster>, DbError> {
+        let statement = select_clusters!(
+            "WHERE c.id IN (SELECT id FROM clusters WHERE (name, id) > ($1, $2) AND deleted_ms IS NULL
+                 ORDER BY name, id LIMIT $3)
+             ORDER BY c.name, c.id"
+        );
+        self.all(statement.bind(after.0).bind(after.1).bind(limit)).await
+    }
+
+    /// Lists the clusters that have a replica on the cell by ID, starting after `after`. This includes deleted ones.
+    pub async fn cell_clusters(
+        &self,
+        cell: base_ids::CellId,
+        after: &str,
+        limit: i64,
+    ) -> Result<Vec<Cluster>, DbError> {
+        let statement = select_clusters!(
+            "WHERE c.id IN (SELECT cluster_id FROM cluster_replicas WHERE cell_id = $1 AND cluster_id > $2
+                 ORDER BY cluster_id LIMIT $3)
+             ORDER BY c.id"
+        );
+        self.all(statement.bind(cell).bind(after).bind(limit)).await
+    }
+
     /// Lists an organization's deleted clusters by ID, starting after `after`.
     pub async fn deleted_clusters(
         &self,

@@ -57,6 +57,7 @@ mod retained_volumes;
 mod revocations;
 mod row;
 mod schema;
+mod search;
 mod security_policy;
 mod settings;
 mod shards;

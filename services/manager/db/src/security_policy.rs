@@ -259,18 +259,19 @@ async fn member_accounts(tx: &mut DbTransaction, organization: OrgId) -> Result<
         "SELECT u.id, m.role, ",
         second_factor_of_user!(),
         " AS second_factor FROM members m JOIN users u ON u.id = m.user_id
-         WHERE m.organization_id = $1 AND m.invited = 0 AND u.is_operator = 0"
+         WHERE m.organization_id = $1 AND m.invited = 0 AND u.is_operator = 0 AND u.is_support = 0"
     ));
     tx.all(select.bind(organization)).await
 }
 
-/// Revokes the credentials of operators and of operator tokens for the organization's clusters.
+/// Revokes the credentials of staff and of operator tokens for the organization's clusters.
 async fn revoke_operators(
     tx: &mut DbTransaction,
     organization: OrgId,
     now: Timestamp,
 ) -> Result<(), DbError> {
-    let operators: Vec<UserIdRow> = tx.all(sql("SELECT id FROM users WHERE is_operator = 1")).await?;
+    let operators: Vec<UserIdRow> =
+        tx.all(sql("SELECT id FROM users WHERE is_operator = 1 OR is_support = 1")).await?;
     for UserIdRow(operator) in operators {
         revoke_user(tx, organization, operator, now).await?;
     }

@@ -105,7 +105,7 @@ pub fn authorize<'a>(
     need: ClusterNeed,
 ) -> BoxFuture<'a, Result<AccessScope, ApiError>> {
     Box::pin(async move {
-        let scope = if role >= Role::Admin {
+        let scope = if role >= Role::Admin || caller.is_support() {
             AccessScope::WholeCluster
         } else {
             scope_from_entries(&entries(state, cluster.id).await?, caller, role, need)?
@@ -200,7 +200,7 @@ pub fn visible_clusters<'a>(
     only: Option<ClusterId>,
 ) -> BoxFuture<'a, Result<VisibleClusters, DbError>> {
     Box::pin(async move {
-        if role >= Role::Admin {
+        if role >= Role::Admin || caller.is_support() {
             return Ok(caller
                 .only_cluster
                 .map_or(VisibleClusters::All, |id| VisibleClusters::Only([id].into())));
@@ -233,7 +233,7 @@ pub async fn require_grant(
 /// Returns the caller's longest grant for `cluster`, or `None` if the caller needs no grant. Without a cluster, the
 /// grant must cover the whole organization, because members and tokens reach all of its clusters.
 ///
-/// Only operators need one. They need none in their own organizations: those without members or single sign-on, and the one that
+/// Only staff need one. The support role always does. Operators need none in their own organizations: those without members or single sign-on, and the one that
 /// `Manager::set_own_organization` names.
 ///
 /// # Errors
@@ -245,7 +245,7 @@ pub fn find_grant<'a>(
     cluster: Option<ClusterId>,
 ) -> BoxFuture<'a, Result<Option<OperatorGrant>, ApiError>> {
     Box::pin(async move {
-        if !is_foreign_operator(state, caller, organization) {
+        if !caller.is_support() && !is_foreign_operator(state, caller, organization) {
             return Ok(None);
         }
         let name = caller.name();
@@ -260,8 +260,15 @@ pub fn find_grant<'a>(
             .into_iter()
             .filter(|grant| grant.cluster_id.is_none() || grant.cluster_id == cluster)
             .filter(|grant| grant.operator == name && grant.is_active(now))
+            .filter(|grant| grant.read_only == caller.is_support())
             .filter(|grant| grant.approved_by.is_some() || !policy.require_grant_approval)
             .max_by_key(|grant| grant.expires_at);
+        if grant.is_none() && caller.is_support() {
+            return Err(ApiError::Forbidden(
+                "the support role needs an active grant to see a tenant's objects; an operator creates one with \
+                 `roadstead fleet grant create --grantee EMAIL`",
+            ));
+        }
         if grant.is_none() && policy.require_grant_approval {
             return Err(ApiError::Forbidden(
                 "an operator needs a grant that an admin of this organization has approved; request one with \

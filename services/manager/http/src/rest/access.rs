@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use axum::extract::{FromRequestParts, MatchedPath, RawPathParams, Request, State as Extract};
+use axum::extract::{FromRequestParts, RawPathParams, Request, State as Extract};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method, Uri, header};
 use axum::middleware::Next;
@@ -100,7 +100,7 @@ impl ClusterContext {
 
 /// Adds the caller's context to the request, or rejects the request.
 pub(super) async fn authorize(
-    Extract((state, billing, required)): Extract<(Arc<HttpState>, Arc<BillingState>, RequiredAccess)>,
+    Extract((state, billing, route)): Extract<(Arc<HttpState>, Arc<BillingState>, &'static RouteSpec)>,
     params: Result<RawPathParams, axum::extract::rejection::RawPathParamsRejection>,
     request: Request,
     next: Next,
@@ -108,13 +108,15 @@ pub(super) async fn authorize(
     let params: Vec<(String, String)> = match &params {
         Ok(params) => params.iter().map(|(key, value)| (key.to_owned(), value.to_owned())).collect(),
         // A path that is not valid UTF-8 cannot name anything.
-        Err(_) if required == RequiredAccess::Public => return ApiError::NotFound("path").into_response(),
+        Err(_) if route.access == RequiredAccess::Public => {
+            return ApiError::NotFound("path").into_response();
+        }
         Err(_) => Vec::new(),
     };
     let param = |name: &str| params.iter().find(|(key, _)| key == name).map_or("", |(_, value)| value);
 
     let (mut parts, body) = request.into_parts();
-    let grant = check_access(&state, required, &parts, param("organization"), param("cluster")).await;
+    let grant = check_access(&state, route, &parts, param("organization"), param("cluster")).await;
     match grant {
         Ok(AccessGrant::Anonymous) => {}
         Ok(AccessGrant::Caller(caller)) => {
@@ -146,12 +148,12 @@ enum AccessGrant {
 
 async fn check_access(
     state: &HttpState,
-    required: RequiredAccess,
+    route: &RouteSpec,
     request: &Parts,
     organization: &str,
     cluster: &str,
 ) -> ApiResult<AccessGrant> {
-    if required == RequiredAccess::Public {
+    if route.access == RequiredAccess::Public {
         return Ok(AccessGrant::Anonymous);
     }
 
@@ -159,8 +161,16 @@ async fn check_access(
     caller.address = request.extensions.get::<PeerAddress>().map(|peer| peer.0.ip().to_canonical());
     super::refusals::note_caller(&request.extensions, &caller);
 
-    let route = request.extensions.get::<MatchedPath>().map_or("", MatchedPath::as_str);
-    check_caller(state, caller, required, route, organization, cluster).await
+    let required = required_access(route, &caller)?;
+    check_caller(state, caller, required, &route.path, organization, cluster).await
+}
+
+/// Returns the access that `route` requires of this caller.
+pub(super) fn required_access(route: &RouteSpec, caller: &Caller) -> ApiResult<RequiredAccess> {
+    if !caller.is_support() {
+        return Ok(route.access);
+    }
+    route.support_access().ok_or(ApiError::Forbidden("the support role cannot do this; ask an operator"))
 }
 
 /// Decides about a request for `route` by a caller who is already authorized for the organization, and for the cluster
@@ -171,14 +181,15 @@ pub(super) async fn check_route(
     ctx: &OrganizationContext,
     cluster: Option<&ClusterContext>,
 ) -> ApiResult<()> {
+    let required = required_access(route, &ctx.caller)?;
     let cluster = cluster.map(|known| &known.cluster);
     match cluster {
         Some(cluster) => {
-            check_cluster(state, ctx.clone(), cluster.clone(), route.access).await?;
+            check_cluster(state, ctx.clone(), cluster.clone(), required).await?;
         }
         None => {
             let organization = ctx.organization.name.as_str();
-            check_caller(state, ctx.caller.clone(), route.access, &route.path, organization, "").await?;
+            check_caller(state, ctx.caller.clone(), required, &route.path, organization, "").await?;
         }
     }
 
@@ -219,7 +230,7 @@ async fn check_operator(
                 "only an admin of the organization can do this, and no operator",
             ));
         }
-        OperatorRule::Refused => None,
+        OperatorRule::Refused | OperatorRule::NoGrant => None,
         OperatorRule::Grant => cluster_access::find_grant(state, caller, organization, cluster).await?,
         OperatorRule::LastingAccess => {
             cluster_access::admit_lasting_access(state, caller, organization, cluster).await?
@@ -322,7 +333,7 @@ async fn check_cluster(
 }
 
 /// Authenticates a request by its bearer token or session, or else by the session cookie.
-async fn authenticate(
+pub(super) async fn authenticate(
     state: &CoreState,
     method: &Method,
     uri: &Uri,

@@ -151,8 +151,12 @@ async fn read_current(
     events.extend(
         clusters.into_iter().map(|cluster| OrganizationEvent::Cluster(observe::with_status(state, cluster))),
     );
-    events.extend(pools.into_iter().map(OrganizationEvent::NodePool));
-    events.extend(operations.into_iter().map(OrganizationEvent::Operation));
+    events.extend(
+        pools.into_iter().map(|pool| OrganizationEvent::NodePool(super::redaction::pool(&ctx.caller, pool))),
+    );
+    let operations =
+        operations.into_iter().map(|operation| super::redaction::operation(&ctx.caller, operation));
+    events.extend(operations.map(OrganizationEvent::Operation));
     Ok(events)
 }
 

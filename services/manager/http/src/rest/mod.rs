@@ -53,6 +53,7 @@ mod pool_config;
 mod pools;
 mod proxy;
 mod recovery;
+mod redaction;
 mod refusals;
 mod replication;
 mod restore_previews;
@@ -60,6 +61,7 @@ mod restores;
 mod retained_volumes;
 pub mod routes;
 mod safeguards;
+mod search;
 mod security_policy;
 mod service_accounts;
 mod session;
@@ -69,6 +71,7 @@ mod shares;
 mod sign_up;
 mod sso;
 mod store;
+mod suspension;
 mod terraform_registry;
 mod tokens;
 mod upgrade;
@@ -278,7 +281,7 @@ pub fn router(state: ApiState) -> Router {
             None => handler,
         };
 
-        let authorize_state = (state.http.clone(), state.billing.clone(), route.access);
+        let authorize_state = (state.http.clone(), state.billing.clone(), route);
         let authorize_layer = middleware::from_fn_with_state(authorize_state, access::authorize);
         let idempotency_layer = middleware::from_fn_with_state(state.clone(), idempotency::once);
         // The proxy streams its bodies, so they cannot be stored. A dry run has no effect that could be repeated.

@@ -60,7 +60,11 @@ pub(super) async fn list(
     };
     let visible = ctx.visible_clusters(&state, None).await?;
     let is_selected = |item: &Operation| visible.contains_operation(item);
-    filtered_page(&query, |item: &Operation| item.id.to_string(), is_selected, fetch).await
+    let Json(Page { items, next }) =
+        filtered_page(&query, |item: &Operation| item.id.to_string(), is_selected, fetch).await?;
+    let items =
+        items.into_iter().map(|operation| super::redaction::operation(&ctx.caller, operation)).collect();
+    Ok(Json(Page { items, next }))
 }
 
 #[utoipa::path(get, path = "/api/v1/organizations/{organization}/operations/{operation}", operation_id = "get_operation",
@@ -71,7 +75,8 @@ pub(super) async fn get(
     ctx: OrganizationContext,
     Path(path): Path<(String, String)>,
 ) -> ApiResult<Json<Operation>> {
-    find_operation(&state, &ctx, &path.1).await.map(|row| Json(row.operation))
+    let row = find_operation(&state, &ctx, &path.1).await?;
+    Ok(Json(super::redaction::operation(&ctx.caller, row.operation)))
 }
 
 #[utoipa::path(post, path = "/api/v1/organizations/{organization}/operations/{operation}/cancel", operation_id = "cancel_operation",

@@ -10,6 +10,7 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use fleet_model::Page;
 use fleet_model::access::{CreateOperatorGrant, OperatorGrant};
+use fleet_model::accounts::StaffRole;
 use manager_core::problem::{ApiError, FieldErrors};
 use manager_core::time::saturating_add;
 use manager_core::{CoreState, documents};
@@ -46,7 +47,8 @@ pub(super) async fn list(
 }
 
 #[utoipa::path(post, path = "/api/v1/organizations/{organization}/operator-grants", operation_id = "create_operator_grant",
-    description = "Lets the calling operator enter one cluster, or the whole organization, for a limited time. The \
+    description = "Lets the calling operator, or a person with the support role, enter one cluster, or the whole \
+     organization, for a limited time. The \
      organization's members see the grant and its reason. If its security policy requires approval, the grant is \
      `pending` until an admin approves it.",
     params(("organization" = String, Path)), request_body = CreateOperatorGrant,
@@ -70,6 +72,17 @@ pub(super) async fn create(
     }
     errors.into_result()?;
 
+    if let Some(grantee) = &request.grantee {
+        let user = state.db.user_by_email(grantee).await?.map(|row| row.user.id);
+        let role = match user {
+            Some(user) => state.db.staff_role(user).await?,
+            None => None,
+        };
+        if role != Some(StaffRole::Support) {
+            return Err(ApiError::Conflict(format!("{grantee} does not have the support role")));
+        }
+    }
+
     let cluster = match &request.cluster {
         Some(name) => {
             Some(state.db.cluster(ctx.organization.id, name).await?.ok_or(ApiError::NotFound("cluster"))?)
@@ -88,7 +101,8 @@ pub(super) async fn create(
     let id = new_id.id.to_string();
     let grant = OperatorGrant {
         id: id.clone(),
-        operator: ctx.caller.name(),
+        operator: request.grantee.as_ref().map_or_else(|| ctx.caller.name(), ToString::to_string),
+        read_only: request.grantee.is_some(),
         cluster: cluster.as_ref().map(|cluster| cluster.name.to_string()),
         cluster_id: cluster.map(|cluster| cluster.id),
         reason: request.reason,
@@ -101,7 +115,12 @@ pub(super) async fn create(
     };
 
     let grant = documents::create(&state, owner, &id, grant, new_id.is_retry).await?;
-    tracing::info!(organization = %ctx.organization.name, by = grant.operator.as_str(), seconds, "operator grant created");
+    tracing::info!(
+        by = ctx.caller.name(),
+        grantee = grant.operator.as_str(),
+        seconds,
+        "operator grant created"
+    );
     Ok((StatusCode::CREATED, Json(grant)))
 }
 

@@ -1,4 +1,4 @@
-//! Handlers for operator accounts, and for the recovery of any account by an operator.
+//! Handlers for the accounts of operators and support, and for the recovery of any account by an operator.
 //!
 //! Not here: accepting an invitation (`session`).
 
@@ -7,7 +7,10 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
-use fleet_model::accounts::{CreateEmailLink, CreateOperatorAccount, EmailLinkReceipt, OperatorAccount};
+use fleet_model::accounts::{
+    CreateEmailLink, CreateOperatorAccount, EmailLinkReceipt, OperatorAccount, StaffRole,
+};
+use fleet_model::version::FORMAT_0_2;
 use fleet_model::{EmailAddress, Page};
 use manager_core::CoreState;
 use manager_core::changefeed::announce_access_change;
@@ -20,7 +23,7 @@ use manager_identity::security_policy::admit_recovery;
 use super::ApiResult;
 use super::body::JsonBody;
 
-/// Maximum number of operators, including invited ones. They fit on one page.
+/// Maximum number of staff, including invited ones. They fit on one page.
 const MAX_OPERATORS: usize = 100;
 
 const OPERATOR: &str = "operator";
@@ -28,28 +31,36 @@ const OPERATOR: &str = "operator";
 #[utoipa::path(get, path = "/api/v1/fleet/operators", operation_id = "list_operators", tag = "accounts",
     responses((status = 200, body = Page<OperatorAccount>)))]
 pub(super) async fn list(state: State<Arc<CoreState>>) -> ApiResult<Json<Page<OperatorAccount>>> {
-    Ok(Json(Page { items: state.db.operators(state.now()).await?, next: None }))
+    Ok(Json(Page { items: state.db.staff(state.now()).await?, next: None }))
 }
 
 #[utoipa::path(post, path = "/api/v1/fleet/operators", request_body = CreateOperatorAccount,
     operation_id = "create_operator", tag = "accounts",
     responses((status = 201, body = OperatorAccount, description = "The person is invited. This replaces an earlier invitation."),
-        (status = 409, description = "The person is already an operator, or the fleet has 100 of them.")))]
+        (status = 409, description = "The person already has a staff role, the fleet has 100 such accounts, or its upgrade is not finalized.")))]
 pub(super) async fn create(
     state: State<Arc<CoreState>>,
     caller: Caller,
     JsonBody(request): JsonBody<CreateOperatorAccount>,
 ) -> ApiResult<(StatusCode, Json<OperatorAccount>)> {
-    let name = request.name;
-    let operators = state.db.operators(state.now()).await?;
-    if operators.iter().any(|operator| operator.name == name && !operator.invited) {
-        return Err(ApiError::Conflict(format!("{name} is already an operator")));
+    let CreateOperatorAccount { name, role } = request;
+    // A manager of the previous release could neither list the person nor withdraw the role.
+    if role == StaffRole::Support && state.settings().format < FORMAT_0_2 {
+        let reason =
+            "the support role is available once the upgrade is finalized; run `roadstead fleet finalize`";
+        return Err(ApiError::Conflict(reason.to_owned()));
+    }
+
+    let operators = state.db.staff(state.now()).await?;
+    if let Some(existing) = operators.iter().find(|operator| operator.name == name && !operator.invited) {
+        return Err(ApiError::Conflict(format!("{name} already has the {} role", existing.role.as_str())));
     }
     if operators.iter().filter(|operator| operator.name != name).count() >= MAX_OPERATORS {
-        return Err(ApiError::Conflict(format!("a fleet can have at most {MAX_OPERATORS} operators")));
+        return Err(ApiError::Conflict(format!("a fleet can have at most {MAX_OPERATORS} staff accounts")));
     }
-    let secret = accounts::create_link(&state, LinkPurpose::Operator, &name, Some(&caller)).await?;
-    Ok((StatusCode::CREATED, Json(OperatorAccount { name, invited: true, secret })))
+    let secret =
+        accounts::create_link(&state, LinkPurpose::invitation_to(role), &name, Some(&caller)).await?;
+    Ok((StatusCode::CREATED, Json(OperatorAccount { name, role, invited: true, secret })))
 }
 
 #[utoipa::path(get, path = "/api/v1/fleet/operators/{name}", params(("name" = String, Path)),
@@ -59,7 +70,7 @@ pub(super) async fn get(
     Path(name): Path<String>,
 ) -> ApiResult<Json<OperatorAccount>> {
     let email = parse_name(&name)?;
-    let operator = state.db.operators(state.now()).await?.into_iter().find(|operator| operator.name == email);
+    let operator = state.db.staff(state.now()).await?.into_iter().find(|operator| operator.name == email);
     operator.map(Json).ok_or(ApiError::NotFound(OPERATOR))
 }
 
@@ -71,7 +82,7 @@ pub(super) async fn get(
 pub(super) async fn delete(state: State<Arc<CoreState>>, Path(name): Path<String>) -> ApiResult<StatusCode> {
     let email = parse_name(&name)?;
     let user = state.db.user_by_email(&email).await?.map(|row| row.user.id);
-    match state.db.remove_operator(&email, state.now()).await? {
+    match state.db.remove_staff(&email, state.now()).await? {
         MemberChangeOutcome::Done => {}
         MemberChangeOutcome::Missing => return Err(ApiError::NotFound(OPERATOR)),
         MemberChangeOutcome::LastAdmin => {

@@ -27,7 +27,7 @@ pub(super) async fn list(
     query: PageQuery,
 ) -> ApiResult<Json<Page<Organization>>> {
     let limit = query.limit()?;
-    let items = if caller.is_operator() {
+    let items = if caller.is_staff() {
         state.db.organizations(query.after(), limit + 1).await?
     } else {
         let memberships = caller.organizations().iter().map(|(organization, _)| organization.clone());

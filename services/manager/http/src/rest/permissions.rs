@@ -7,10 +7,12 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::State;
 use axum::http::Method;
+use fleet_model::Role;
 use fleet_model::permissions::Permissions;
 use manager_billing::subscriptions;
 use manager_core::CoreState;
 use manager_core::problem::ApiError;
+use manager_identity::auth::Caller;
 
 use super::access::{self, ClusterContext, OrganizationContext};
 use super::routes::{self, RouteSpec};
@@ -38,6 +40,23 @@ pub(super) async fn of_cluster(
     list(&state, &ctx.to_organization(), Some(&ctx)).await.map(Json)
 }
 
+#[utoipa::path(get, path = "/api/v1/fleet/permissions", operation_id = "get_fleet_permissions",
+    description = "Lists the operations outside of organizations that the caller may use. The support role has the \
+     `role` viewer.",
+    responses((status = 200, body = Permissions)))]
+pub(super) async fn of_fleet(caller: Caller) -> Json<Permissions> {
+    // Only staff get here, and an operator meets every requirement of these routes.
+    let is_allowed = |route: &&RouteSpec| {
+        !route.path.contains("{organization}") && access::required_access(route, &caller).is_ok()
+    };
+    let mut operations: Vec<String> =
+        routes::all().iter().filter(is_allowed).filter_map(|route| route.operation_id.clone()).collect();
+    operations.sort();
+
+    let role = if caller.is_operator() { Role::Operator } else { Role::Viewer };
+    Json(Permissions { role, operations })
+}
+
 /// Lists the operations on `cluster`, or else those outside of clusters.
 async fn list(
     state: &CoreState,
@@ -57,7 +76,12 @@ async fn list(
             continue;
         }
 
-        let rule = (route.access, route.operator_rule, access::is_organization_itself(&route.path));
+        let rule = (
+            route.access,
+            route.operator_rule,
+            route.is_open_to_support,
+            access::is_organization_itself(&route.path),
+        );
         let is_allowed = match decisions.iter().find(|(known, _)| *known == rule) {
             Some((_, is_allowed)) => *is_allowed,
             None => {
@@ -93,9 +117,9 @@ pub(super) fn is_allowed(outcome: ApiResult<()>) -> ApiResult<bool> {
     }
 }
 
-/// A suspension does not limit the operator.
+/// A suspension does not limit staff.
 async fn is_suspended_for(state: &CoreState, ctx: &OrganizationContext) -> ApiResult<bool> {
-    Ok(!ctx.caller.is_operator() && state.db.subscription(ctx.organization.id).await?.suspended)
+    Ok(!ctx.caller.is_staff() && state.db.subscription(ctx.organization.id).await?.suspended)
 }
 
 fn check_suspension(route: &RouteSpec, is_suspended: bool) -> ApiResult<()> {

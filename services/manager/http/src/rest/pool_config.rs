@@ -6,7 +6,10 @@
 use std::collections::BTreeSet;
 
 use fleet_model::cluster_upgrade::KubernetesVersion;
-use fleet_model::{Cluster, FieldProblem, MAX_POOL_SIZE, NodePoolConfig, RegistryMirror, Role, merge_patch};
+use fleet_model::{
+    Cluster, FieldProblem, MAX_POOL_SIZE, MachineSettings, NodePoolConfig, NodeSettings, RegistryMirror,
+    Role, merge_patch,
+};
 use manager_core::problem::{ApiError, FieldErrors};
 use manager_core::validation::check_identifier;
 use manager_identity::cluster_access;
@@ -69,6 +72,11 @@ pub(super) async fn admit(
         cluster_access::require_data_access(state, &ctx.caller, &ctx.organization, &ctx.cluster).await?;
     }
 
+    // Clearing such a setting can remove a hardened image or a trusted registry.
+    if guarded_settings(before) != guarded_settings(after) {
+        cluster_access::require_grant(state, &ctx.caller, &ctx.organization, ctx.cluster.id).await?;
+    }
+
     // An image or an instance profile may be that of a cluster to which the caller has no access.
     let assigned = &ctx.cluster.spec.settings.allowed_cloud_resources;
     let is_foreign = |old: &Option<String>, new: &Option<String>| {
@@ -84,6 +92,21 @@ pub(super) async fn admit(
         ));
     }
     Ok(())
+}
+
+/// Returns the settings of machines and nodes, without the sizes and the version, which an operator may change without a
+/// grant.
+fn guarded_settings(config: &NodePoolConfig) -> (MachineSettings, NodeSettings) {
+    let machine = MachineSettings { disk_gib: None, ..config.machine.clone() };
+    let node = NodeSettings {
+        kubernetes_version: None,
+        max_pods: None,
+        reserved_cpu_millis: None,
+        reserved_memory_mib: None,
+        eviction_memory_mib: None,
+        ..config.node.clone()
+    };
+    (machine, node)
 }
 
 /// Checks that the cluster's cell offers the type. An empty `provider` is the cell's default one.

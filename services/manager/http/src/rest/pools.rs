@@ -26,7 +26,7 @@ use super::body::JsonBody;
 use super::clusters::{accepted, operation_header};
 use super::extract::{NewId, PageQuery};
 use super::filter::{ListFilter, filtered_page};
-use super::{ApiResult, pool_config};
+use super::{ApiResult, pool_config, redaction};
 
 /// Labels that the kubelet derives from the machine. Overriding them would mislead the scheduler.
 const RESERVED_LABELS: [&str; 3] = ["kubernetes.io/hostname", "kubernetes.io/os", "kubernetes.io/arch"];
@@ -44,7 +44,9 @@ pub(super) async fn list(
     let cluster = ctx.cluster.id;
     let fetch = |after: String, limit: i64| async move { db.pools(cluster, &after, limit).await };
     let is_selected = |item: &NodePool| filter.matches(item.name.as_str(), &item.labels);
-    filtered_page(&query, |item: &NodePool| item.name.to_string(), is_selected, fetch).await
+    let Json(Page { items, next }) =
+        filtered_page(&query, |item: &NodePool| item.name.to_string(), is_selected, fetch).await?;
+    Ok(Json(Page { items: items.into_iter().map(|pool| redaction::pool(&ctx.caller, pool)).collect(), next }))
 }
 
 #[utoipa::path(post, path = "/api/v1/organizations/{organization}/clusters/{cluster}/nodepools", operation_id = "create_node_pool",
@@ -160,7 +162,7 @@ pub(super) async fn get(
     ctx: ClusterContext,
     Path(path): Path<(String, String, String)>,
 ) -> ApiResult<Json<NodePool>> {
-    find_pool(&state, &ctx, &path.2).await.map(Json)
+    Ok(Json(redaction::pool(&ctx.caller, find_pool(&state, &ctx, &path.2).await?)))
 }
 
 #[utoipa::path(patch, path = "/api/v1/organizations/{organization}/clusters/{cluster}/nodepools/{nodepool}", operation_id = "update_node_pool",

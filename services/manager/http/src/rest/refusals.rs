@@ -102,7 +102,7 @@ pub(super) async fn record(state: State<Arc<CoreState>>, mut request: Request, n
         Some(Sender::Claimed(email, memberships)) => {
             event.actor.kind = ActorKind::User;
             event.actor.name = email.to_string();
-            let log_of = |membership: &AccountMembership| match membership.is_operator {
+            let log_of = |membership: &AccountMembership| match membership.is_staff {
                 true => Some(RefusalLog::Operators),
                 false => membership.organization.map(RefusalLog::Organization),
             };
@@ -124,7 +124,7 @@ pub(super) async fn record(state: State<Arc<CoreState>>, mut request: Request, n
             event.cluster =
                 parameter("{cluster}").filter(|text| text.parse::<fleet_model::ClusterRef>().is_ok());
             // An operator's conflicts can name the fleet's cells.
-            let is_of_member = organization.is_some() && !caller.is_operator();
+            let is_of_member = organization.is_some() && !caller.is_staff();
             if let Some(specific) = reason.and_then(|reason| reason.specific).filter(|_| is_of_member) {
                 event.refusal = Some(audit::truncate(&specific, MAX_TEXT_CHARS));
             }
@@ -155,7 +155,7 @@ async fn logs_of(
     route: &str,
     organization: Option<&str>,
 ) -> Vec<RefusalLog> {
-    if caller.is_operator() {
+    if caller.is_staff() {
         let named = match organization.and_then(|name| name.parse::<Slug>().ok()) {
             // If the database fails, the fleet's log gets the event.
             Some(name) => state.db.organization(&name).await.ok().flatten(),

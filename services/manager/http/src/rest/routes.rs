@@ -7,6 +7,9 @@
 //! every handler. The golden file `tests/authorization.txt` of `manager-server` is generated from it too, so a new
 //! route changes that file.
 //!
+//! Staff are refused by default. Below an organization, an operator needs a grant unless the route has `NoGrant`, and the
+//! support role may call only the routes with `for_support`.
+//!
 //! A handler extracts the context that `authorize` loaded: `Caller`, `OrganizationContext` or `ClusterContext`. It
 //! never looks up an organization or cluster from the path itself. A handler that finds a cluster in another way calls
 //! `OrganizationContext::into_cluster`, and one that lists clusters or their parts filters by `visible_clusters`.
@@ -34,9 +37,9 @@ pub enum RequiredAccess {
     Public,
     /// Any authenticated caller.
     SignedIn,
-    /// The operator role. Other callers receive 404, so the fleet's internals stay hidden.
+    /// The operator role.
     Operator,
-    /// Like `Operator`, but tokens with the metrics role are accepted.
+    /// The operator role or the metrics role. Other callers receive 404.
     Metrics,
     /// The admin role in at least one organization.
     AnyAdmin,
@@ -74,7 +77,10 @@ impl RequiredAccess {
 /// whole organization.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OperatorRule {
-    /// The operator needs a grant.
+    /// The operator needs no grant, because the route neither reveals a cluster's contents nor weakens its protection,
+    /// or because its handler decides that from the request.
+    NoGrant,
+    /// The operator needs a grant. This is the default.
     Grant,
     /// The route can give access that outlasts a grant, so the organization must also have no admin.
     LastingAccess,
@@ -90,10 +96,28 @@ pub struct RouteSpec {
     pub method: Option<Method>,
     pub path: String,
     pub access: RequiredAccess,
+    /// `None` if the route has no further condition.
     pub operator_rule: Option<OperatorRule>,
+    pub is_open_to_support: bool,
     /// True if the route can take access to clusters away, and so waits for their replicas (`confirmation`).
     pub revokes_access: bool,
     pub handler: MethodRouter<ApiState>,
+}
+
+impl RouteSpec {
+    /// Returns the access that the route requires of the support role, which counts as a viewer in every organization.
+    /// Returns `None` if the role may not call the route.
+    pub(super) fn support_access(&self) -> Option<RequiredAccess> {
+        use RequiredAccess::{Cluster, ClusterAdmin, ClusterApi, Organization, Public, SignedIn};
+        Some(match self.access {
+            Public | SignedIn => self.access,
+            _ if !self.is_open_to_support => return None,
+            Cluster(_) | ClusterAdmin => Cluster(Role::Viewer),
+            access if access.is_for_cluster() => ClusterApi(Role::Viewer),
+            _ if self.path.contains("{organization}") => Organization(Role::Viewer),
+            _ => SignedIn,
+        })
+    }
 }
 
 /// Returns true if the path's request bodies are streamed instead of buffered.
@@ -109,7 +133,8 @@ pub(super) fn is_dry_run(path: &str) -> bool {
 /// A handler that has `#[utoipa::path]`, with the access that it requires.
 pub(super) struct OperationSpec {
     access: RequiredAccess,
-    operator_rule: Option<OperatorRule>,
+    operator_rule: OperatorRule,
+    is_open_to_support: bool,
     revokes_access: bool,
     /// The handler's path as `operations` spells it, such as `session::create`.
     pub(super) handler_path: &'static [&'static str],
@@ -125,7 +150,25 @@ impl OperationSpec {
 
     /// Sets [`RouteSpec::operator_rule`].
     fn for_operators(self, rule: OperatorRule) -> OperationSpec {
-        OperationSpec { operator_rule: Some(rule), ..self }
+        OperationSpec { operator_rule: rule, ..self }
+    }
+
+    /// Opens a route that changes nothing and returns no secret to the support role, and to operators without a grant.
+    /// `ClusterApi` and `ClusterData` still need one.
+    fn for_support(self) -> OperationSpec {
+        OperationSpec { is_open_to_support: true, ..self.for_operators(OperatorRule::NoGrant) }
+    }
+
+    /// Returns [`RouteSpec::operator_rule`] for one of the operation's paths.
+    fn operator_rule_for(&self, path: &str) -> Option<OperatorRule> {
+        use RequiredAccess::{Cluster, ClusterApi, ClusterData, Organization};
+        match (self.operator_rule, self.access) {
+            (OperatorRule::NoGrant, _) => None,
+            // These check the grant themselves, or exist only for operators.
+            (OperatorRule::Grant, ClusterApi(_) | ClusterData) => None,
+            (OperatorRule::Grant, Organization(Role::Operator) | Cluster(Role::Operator)) => None,
+            (rule, _) => path.contains("{organization}").then_some(rule),
+        }
     }
 }
 
@@ -133,7 +176,8 @@ macro_rules! operation {
     ($access:expr, $($segment:ident)::+) => {
         OperationSpec {
             access: $access,
-            operator_rule: None,
+            operator_rule: OperatorRule::Grant,
+            is_open_to_support: false,
             revokes_access: false,
             handler_path: &[$(stringify!($segment)),+],
             build: || utoipa_axum::routes!($($segment)::+),
@@ -143,7 +187,7 @@ macro_rules! operation {
 
 /// Returns the operations of the OpenAPI document.
 pub(super) fn operations() -> Vec<OperationSpec> {
-    use OperatorRule::{Grant, LastingAccess, Refused};
+    use OperatorRule::{LastingAccess, NoGrant, Refused};
     use RequiredAccess::*;
     use Role::{Admin, Developer, Viewer};
     vec![
@@ -192,30 +236,30 @@ pub(super) fn operations() -> Vec<OperationSpec> {
         operation!(Operator, replication::update_zone),
         operation!(Operator, replication::rebalance),
         operation!(Operator, replication::update_rebalance),
-        operation!(ClusterApi(Viewer), credentials::kubeconfig),
+        operation!(ClusterApi(Viewer), credentials::kubeconfig).for_support(),
         operation!(ClusterApi(Admin), credentials::repair_access),
-        operation!(ClusterAdmin, credentials::list),
+        operation!(ClusterAdmin, credentials::list).for_operators(NoGrant),
         operation!(ClusterData, credentials::create),
-        operation!(ClusterAdmin, credentials::delete),
+        operation!(ClusterAdmin, credentials::delete).for_operators(NoGrant),
         operation!(ClusterAdmin, credentials::revoke_node),
-        operation!(ClusterApi(Viewer), super::credentials::token),
-        operation!(Cluster(Viewer), usage::get),
-        operation!(Cluster(Viewer), store::get),
+        operation!(ClusterApi(Viewer), super::credentials::token).for_support(),
+        operation!(Cluster(Viewer), usage::get).for_support(),
+        operation!(Cluster(Viewer), store::get).for_support(),
         operation!(Cluster(Role::Operator), store::update),
         operation!(Cluster(Role::Operator), store::rotate_key),
         operation!(Operator, store::rewrap),
-        operation!(Cluster(Viewer), pools::list),
-        operation!(ClusterAdmin, pools::create),
-        operation!(Cluster(Viewer), pools::get),
-        operation!(ClusterAdmin, pools::update),
-        operation!(ClusterAdmin, pools::delete),
-        operation!(ClusterAdmin, super::machines::remove),
-        operation!(ClusterAdmin, super::machines::replace),
-        operation!(ClusterAdmin, super::machines::reboot),
+        operation!(Cluster(Viewer), pools::list).for_support(),
+        operation!(ClusterAdmin, pools::create).for_operators(NoGrant),
+        operation!(Cluster(Viewer), pools::get).for_support(),
+        operation!(ClusterAdmin, pools::update).for_operators(NoGrant),
+        operation!(ClusterAdmin, pools::delete).for_operators(NoGrant),
+        operation!(ClusterAdmin, super::machines::remove).for_operators(NoGrant),
+        operation!(ClusterAdmin, super::machines::replace).for_operators(NoGrant),
+        operation!(ClusterAdmin, super::machines::reboot).for_operators(NoGrant),
         operation!(ClusterAdmin, super::machines::boot_log),
-        operation!(Cluster(Viewer), backup::points),
+        operation!(Cluster(Viewer), backup::points).for_support(),
         operation!(ClusterData, backup::point),
-        operation!(Organization(Developer), backup::fork),
+        operation!(Organization(Developer), backup::fork).for_operators(NoGrant),
         operation!(Operator, backup::verify_sample),
         operation!(ClusterData, super::restore_previews::restore),
         operation!(ClusterData, super::restore_previews::undelete),
@@ -229,16 +273,16 @@ pub(super) fn operations() -> Vec<OperationSpec> {
         operation!(Operator, super::recovery::status),
         operation!(Operator, super::recovery::preview_quorum_recovery),
         operation!(Operator, super::recovery::recover_quorum),
-        operation!(ClusterApi(Viewer), proxy::forward),
-        operation!(Filtered(Viewer), operations::list),
-        operation!(Filtered(Viewer), operations::get),
-        operation!(Filtered(Developer), operations::cancel),
-        operation!(Filtered(Viewer), operations::receipts),
-        operation!(Filtered(Viewer), operations::receipt),
+        operation!(ClusterApi(Viewer), proxy::forward).for_support(),
+        operation!(Filtered(Viewer), operations::list).for_support(),
+        operation!(Filtered(Viewer), operations::get).for_support(),
+        operation!(Filtered(Developer), operations::cancel).for_operators(NoGrant),
+        operation!(Filtered(Viewer), operations::receipts).for_operators(NoGrant),
+        operation!(Filtered(Viewer), operations::receipt).for_operators(NoGrant),
         operation!(SignedIn, operations::versions),
         operation!(SignedIn, operations::machine_types),
         operation!(Public, operations::receipt_key),
-        operation!(Filtered(Viewer), events::watch),
+        operation!(Filtered(Viewer), events::watch).for_support(),
         operation!(Public, super::node_binary::describe),
         operation!(Public, super::node_binary::download),
         operation!(Public, super::clients::describe),
@@ -246,9 +290,14 @@ pub(super) fn operations() -> Vec<OperationSpec> {
         operation!(AnyAdmin, tokens::create),
         operation!(AnyAdmin, tokens::get),
         operation!(AnyAdmin, tokens::delete).revoking(),
-        operation!(Operator, fleet::status),
-        operation!(Operator, fleet::cells),
-        operation!(Operator, fleet_members::list),
+        operation!(Operator, super::permissions::of_fleet).for_support(),
+        operation!(Operator, super::search::search).for_support(),
+        operation!(Operator, super::search::organizations).for_support(),
+        operation!(Operator, super::search::clusters).for_support(),
+        operation!(Organization(Role::Operator), super::suspension::preview),
+        operation!(Operator, fleet::status).for_support(),
+        operation!(Operator, fleet::cells).for_support(),
+        operation!(Operator, fleet_members::list).for_support(),
         operation!(Operator, fleet_members::remove),
         operation!(Operator, fleet_members::choose_disk),
         operation!(Operator, fleet_members::list_tokens),
@@ -270,9 +319,9 @@ pub(super) fn operations() -> Vec<OperationSpec> {
         operation!(Operator, super::safeguards::apply_brake),
         operation!(Operator, super::safeguards::release_brake),
         operation!(Operator, super::safeguards::confirm_clock),
-        operation!(Operator, super::billing::list_plans),
+        operation!(Operator, super::billing::list_plans).for_support(),
         operation!(Operator, super::billing::create_plan),
-        operation!(Operator, super::billing::get_plan),
+        operation!(Operator, super::billing::get_plan).for_support(),
         operation!(Operator, super::billing::update_plan),
         operation!(Operator, super::billing::delete_plan),
         operation!(SignedIn, super::billing::get_prices),
@@ -329,12 +378,12 @@ pub(super) fn operations() -> Vec<OperationSpec> {
         operation!(Operator, super::operators::get),
         operation!(Operator, super::operators::delete).revoking(),
         operation!(Operator, super::operators::recover_account),
-        operation!(Organization(Admin), super::webhooks::list),
+        operation!(Organization(Admin), super::webhooks::list).for_operators(NoGrant),
         operation!(Organization(Admin), super::webhooks::create).for_operators(LastingAccess),
-        operation!(Organization(Admin), super::webhooks::get),
+        operation!(Organization(Admin), super::webhooks::get).for_operators(NoGrant),
         operation!(Organization(Admin), super::webhooks::update).for_operators(LastingAccess),
         // A webhook may be how the tenant learns of a grant.
-        operation!(Organization(Admin), super::webhooks::delete).for_operators(Grant),
+        operation!(Organization(Admin), super::webhooks::delete),
         operation!(SignedIn, super::addons::catalog),
         operation!(Operator, super::addons::list_entries),
         operation!(Operator, super::addons::create_entry),
@@ -401,6 +450,7 @@ fn unlisted_routes() -> Vec<RouteSpec> {
     let unlisted = |path: &str, access: RequiredAccess, handler: MethodRouter<ApiState>| RouteSpec {
         operation_id: None,
         operator_rule: None,
+        is_open_to_support: false,
         method: Some(Method::GET),
         path: path.to_owned(),
         access,
@@ -456,18 +506,20 @@ pub fn all() -> &'static [RouteSpec] {
 
 fn to_routes(operation: OperationSpec) -> Vec<RouteSpec> {
     let access = operation.access;
+    let is_open_to_support = operation.is_open_to_support;
     let (_, paths, handler) = (operation.build)();
     let mut routes = Vec::new();
     for (path, mut item) in paths.paths {
         if let Some(cluster_path) = path.strip_suffix("/proxy/{path}") {
             let operation_id = item.get.and_then(|documented| documented.operation_id);
-            routes.push(RouteSpec { operation_id, ..proxy_route(cluster_path, access) });
+            routes.push(RouteSpec { operation_id, is_open_to_support, ..proxy_route(cluster_path, access) });
             continue;
         }
         for (method, documented) in super::openapi::operations(&mut item) {
             routes.push(RouteSpec {
                 operation_id: documented.operation_id.clone(),
-                operator_rule: operation.operator_rule,
+                operator_rule: operation.operator_rule_for(&path),
+                is_open_to_support,
                 method: Some(method),
                 path: path.clone(),
                 access,
@@ -496,6 +548,7 @@ fn proxy_route(cluster_path: &str, access: RequiredAccess) -> RouteSpec {
         path,
         access,
         operator_rule: None,
+        is_open_to_support: false,
         revokes_access: false,
         handler: on(all_methods, proxy::forward),
     }

@@ -34,23 +34,30 @@ pub(super) async fn update(
     Ok(Json(settings::patch(&state, ctx.cluster.id, &ctx.caller.actor(), &patch).await?))
 }
 
-/// Checks the conditions that some settings have for operators.
+/// The settings that an operator may change without a grant. They decide only when the control plane runs and is
+/// upgraded. All others protect the cluster or show who has entered it.
+const SETTINGS_WITHOUT_GRANT: [&str; 4] =
+    ["idle_after_seconds", "hibernate_after_seconds", "release_channel", "maintenance_window"];
+
+/// Checks the conditions that the settings have for operators.
 pub(super) async fn authorize_patch(
     state: &LifecycleState,
     ctx: &ClusterContext,
     patch: &Value,
 ) -> ApiResult<()> {
-    let audit_policy = ctx.cluster.spec.settings.audit.policy.as_deref();
-    let changes_audit = patch.get("audit").is_some_and(|audit| audit["policy"].as_str() != audit_policy);
     let current = serde_json::json!(ctx.cluster.spec.settings);
     let changes = |name: &str| patch.get(name).is_some_and(|value| *value != current[name]);
 
-    // An issuer gives access to the cluster, and a cloud resource gives the cluster's users access to it. An audit
-    // policy can hide an operator's access, and the allowed sources limit it.
+    // A setting counts even if the patch repeats its value, because the tenant may be changing it at this moment.
+    let needs_grant = patch
+        .as_object()
+        .is_none_or(|fields| fields.keys().any(|name| !SETTINGS_WITHOUT_GRANT.contains(&name.as_str())));
+
+    // An issuer gives access to the cluster, and a cloud resource gives the cluster's users access to it.
     let has_issuers = patch["oidc_issuers"].as_array().is_some_and(|issuers| !issuers.is_empty());
     if has_issuers || changes("allowed_cloud_resources") || changes("restrict_cloud_resources") {
         admit_lasting_access(state, &ctx.caller, &ctx.organization, Some(ctx.cluster.id)).await?;
-    } else if changes_audit || changes("allowed_sources") {
+    } else if needs_grant {
         require_grant(state, &ctx.caller, &ctx.organization, ctx.cluster.id).await?;
     }
     Ok(())

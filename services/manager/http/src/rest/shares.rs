@@ -85,7 +85,9 @@ pub(super) async fn run_within_share(
         return next.run(request).await;
     }
 
-    let subject = super::billing::request_subject(&request);
+    // The requests of support do not count against a tenant's plan.
+    let is_support = request.extensions().get::<Caller>().is_some_and(Caller::is_support);
+    let subject = super::billing::request_subject(&request).filter(|_| !is_support);
     with_limits(Box::pin(async move {
         let slot = limits.acquire_handler(party).await;
         if let Some((organization, kind)) = subject
@@ -118,7 +120,7 @@ async fn caller_party(state: &CoreState, caller: &Caller, extensions: &Extension
         .map(|context| context.organization.id)
         .or(extensions.get::<OrganizationContext>().map(|context| context.organization.id))
         .or(caller.organizations().first().map(|(organization, _)| organization.id));
-    match organization {
+    match organization.filter(|_| !caller.is_support()) {
         Some(organization) => party_of(state, organization).await,
         None => caller.responsible_user().map_or_else(|| anonymous_party(extensions), Party::Account),
     }

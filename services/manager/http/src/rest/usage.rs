@@ -6,11 +6,12 @@ use axum::Json;
 use axum::extract::State;
 use fleet_model::usage::ClusterUsage;
 use manager_core::problem::ApiError;
-use manager_identity::cluster_access::AccessScope;
+use manager_identity::cluster_access::{AccessScope, require_data_access};
 use manager_lifecycle::{LifecycleState, cell_calls};
 
 use super::ApiResult;
 use super::access::ClusterContext;
+use super::permissions::is_allowed;
 
 #[utoipa::path(get, path = "/api/v1/organizations/{organization}/clusters/{cluster}/usage", operation_id = "get_usage",
     params(("organization" = String, Path), ("cluster" = String, Path)),
@@ -22,7 +23,9 @@ pub(super) async fn get(
 ) -> ApiResult<Json<ClusterUsage>> {
     cell_calls::require_cells(&ctx.cluster)?;
     let mut replicas = cell_calls::usage(&state, &ctx.cluster).await?;
-    if *ctx.scope() != AccessScope::WholeCluster {
+    let lacks_grant = ctx.caller.is_support()
+        && !is_allowed(require_data_access(&state, &ctx.caller, &ctx.organization, &ctx.cluster).await)?;
+    if lacks_grant || *ctx.scope() != AccessScope::WholeCluster {
         // The other clients' names would reveal the users and service accounts of other namespaces.
         let user = ctx.caller.name();
         for replica in replicas.iter_mut().flatten() {

@@ -41,9 +41,8 @@ const SESSION_EXTENSION_STEP: Duration = Duration::from_secs(5 * 60);
 #[derive(Debug, Clone)]
 pub struct Caller {
     principal: CallerPrincipal,
-    operator: bool,
-    /// The caller's organizations, sorted by name. Empty for the operator, who has full access to all of
-    /// them.
+    staff_role: Option<StaffRole>,
+    /// The caller's organizations, sorted by name. Empty for staff, who have a role in all of them.
     organizations: Vec<(Organization, Role)>,
     /// The sign-in requirements of those organizations that the caller does not meet. The caller has no role in them.
     unmet_requirements: Vec<(OrgId, SignInRequirement)>,
@@ -65,12 +64,21 @@ enum CallerPrincipal {
 
 impl Caller {
     pub fn is_operator(&self) -> bool {
-        self.operator
+        self.staff_role == Some(StaffRole::Operator)
+    }
+
+    pub fn is_support(&self) -> bool {
+        self.staff_role == Some(StaffRole::Support)
+    }
+
+    /// Returns true for an operator, and for the support role.
+    pub fn is_staff(&self) -> bool {
+        self.staff_role.is_some()
     }
 
     /// Returns true for the operator, and for a token with the metrics role.
     pub fn may_read_metrics(&self) -> bool {
-        self.operator
+        self.is_operator()
             || matches!(&self.principal, CallerPrincipal::Token { token, .. } if token.role == Role::Metrics)
     }
 
@@ -82,7 +90,7 @@ impl Caller {
             CallerPrincipal::Token { token, .. } if token.principal.is_some() => ActorKind::ServiceAccount,
             CallerPrincipal::Token { .. } => ActorKind::Token,
         };
-        Actor { kind, name: self.name(), operator: self.operator, address: self.address }
+        Actor { kind, name: self.name(), operator: self.is_operator(), address: self.address }
     }
 
     /// Returns true for a person who used single sign-on. They have no account, and their session is an API token.
@@ -95,16 +103,18 @@ impl Caller {
         let is_admin = |(organization, role): &(Organization, Role)| {
             *role >= Role::Admin && self.unmet_requirement(organization.id).is_none()
         };
-        self.only_cluster.is_none() && (self.operator || self.organizations.iter().any(is_admin))
+        self.only_cluster.is_none() && (self.is_operator() || self.organizations.iter().any(is_admin))
     }
 
     /// Returns the caller's role in `organization`. `None` means that the organization is hidden from this
     /// caller.
     pub fn role_in(&self, organization: &Slug) -> Option<Role> {
-        if self.operator {
-            return Some(Role::Operator);
+        match self.staff_role {
+            Some(StaffRole::Operator) => Some(Role::Operator),
+            // The route table limits this role further.
+            Some(StaffRole::Support) => Some(Role::Viewer),
+            None => self.membership(organization).map(|(_, role)| *role),
         }
-        self.membership(organization).map(|(_, role)| *role)
     }
 
     /// Returns the organization and role if the caller is a member of it, and meets its sign-in requirement.
@@ -245,7 +255,7 @@ impl Caller {
             CallerPrincipal::Token { token, .. } => (None, Some((**token).clone())),
         };
         let memberships = self.organizations.iter().map(membership).collect();
-        Identity { user, token, operator: self.operator, memberships }
+        Identity { user, token, operator: self.is_operator(), support: self.is_support(), memberships }
     }
 }
 
@@ -358,7 +368,7 @@ async fn find_session(
     }
 
     let memberships =
-        if row.operator { Vec::new() } else { state.db.policy_memberships(row.user.id).await? };
+        if row.staff_role.is_some() { Vec::new() } else { state.db.policy_memberships(row.user.id).await? };
     let mut unmet_requirements: Vec<(OrgId, SignInRequirement)> = memberships
         .iter()
         .filter_map(|membership| Some((membership.organization.id, membership.policy.required_sign_in?)))
@@ -367,7 +377,7 @@ async fn find_session(
     unmet_requirements.retain(|(_, requirement)| !requirement.admits_account(has_second_factor));
 
     Ok(Some(Caller {
-        operator: row.operator,
+        staff_role: row.staff_role,
         organizations: memberships.into_iter().map(|member| (member.organization, member.role)).collect(),
         unmet_requirements,
         has_second_factor,
@@ -407,7 +417,7 @@ async fn find_token(
         (_, None) => return Ok(None),
     };
     Ok(Some(Caller {
-        operator: role == Role::Operator,
+        staff_role: (role == Role::Operator).then_some(StaffRole::Operator),
         organizations,
         unmet_requirements,
         has_second_factor: false,

@@ -224,7 +224,7 @@ async fn operators_are_invited_and_removed(harness: &Harness) {
     post_anonymously(harness, "invitations/accept", friend).await.expect_status(404);
     let olga =
         bearer(post_anonymously(harness, "sessions", json!({"email": OLGA, "password": PASSWORD})).await);
-    get(harness, &olga, "fleet/operators").await.expect_status(404);
+    get(harness, &olga, "fleet/operators").await.expect_status(403);
 }
 
 async fn deleting_an_organization_erases_its_people(harness: &Harness) {

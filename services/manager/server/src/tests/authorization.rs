@@ -163,6 +163,7 @@ async fn callers(harness: &Harness) -> Vec<TestCaller> {
         ("forged", forged),
         ("operator", harness.operator_token().await),
         ("billing", harness.member("red", "billing@red.example", "billing").await),
+        ("support", super::staff::support_session(harness).await),
         ("metrics", harness.token(None, Role::Metrics, None, None).await),
         ("elsewhere", scoped.clone()),
     ] {

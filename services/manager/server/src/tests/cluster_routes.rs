@@ -31,7 +31,12 @@ fn secret_of(credentials: &TestCredentials) -> &str {
 }
 
 /// Returns the status and the body of a response. An event stream is read up to the end of its initial state.
-async fn call(harness: &Harness, caller: &TestCredentials, method: &str, path: &str) -> (u16, String) {
+pub(super) async fn call(
+    harness: &Harness,
+    caller: &TestCredentials,
+    method: &str,
+    path: &str,
+) -> (u16, String) {
     let request = Request::builder()
         .method(method)
         .uri(path)

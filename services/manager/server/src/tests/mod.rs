@@ -58,6 +58,7 @@ mod shared_parts;
 mod shares;
 mod sign_up;
 mod sso;
+mod staff;
 mod upgrade;
 
 use std::net::SocketAddr;

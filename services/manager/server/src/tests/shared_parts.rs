@@ -147,7 +147,7 @@ async fn narrow_roles_reach_only_their_routes(harness: &Harness) {
     let metrics = TestCredentials::Bearer(created.expect_status(201).text("secret"));
     for (credentials, path, expected) in [
         (&metrics, "/metrics", 200),
-        (&metrics, "/api/v1/cells", 404),
+        (&metrics, "/api/v1/cells", 403),
         (&metrics, "/api/v1/organizations/red/clusters/demo", 404),
         (&member, "/metrics", 404),
         (&member, "/api/v1/organizations/red/clusters", 403),

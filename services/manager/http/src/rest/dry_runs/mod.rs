@@ -120,6 +120,7 @@ impl Examination<'_> {
     async fn update_cluster(&mut self, patch: &Value) -> ApiResult<()> {
         let ctx = self.ctx;
         let change: UpdateCluster = parse_value(patch)?;
+        super::clusters::authorize_update(self.state, ctx, &change).await?;
         let is_admin = ctx.role >= fleet_model::Role::Admin;
         let after =
             clusters::admit_update(self.state, ctx.organization.id, &ctx.cluster, &change, is_admin).await?;
