@@ -1,5 +1,6 @@
 // Takes a cluster through a bad day. At each step, the list, the overview, the CLI and REST must agree on its health.
-// The two pages stay open all the time, so they must follow by themselves.
+// The two pages stay open all the time, so they must follow by themselves. A support engineer who has only a member's
+// email address must find each cause in three clicks.
 //
 // Environment, besides that of area.mjs: CONSOLE_ROADSTEAD (the binary), CONSOLE_DATA, CONSOLE_UP_PID,
 // CONSOLE_CELL_PID, CONSOLE_CPU_PRESSURE_FILE, and CONSOLE_SILENT_SERVER, which accepts connections and never responds.
@@ -11,6 +12,7 @@ import { join } from "node:path";
 import { setTimeout as sleep } from "node:timers/promises";
 import { runArea } from "./area.mjs";
 import { TIMEOUT_MS } from "./browser.mjs";
+import { accept, apiOf, findCustomer } from "./people.mjs";
 import { card, choose, env, row } from "./steps.mjs";
 
 const WEBHOOK_TIMEOUT_SECONDS = 8;
@@ -25,12 +27,23 @@ const sentence = (message) => `${message[0].toUpperCase()}${message.slice(1)}.`;
 const setCpuPressure = (percent) =>
   writeFileSync(env("CONSOLE_CPU_PRESSURE_FILE"), `some avg10=0.00 avg60=${percent}.00 avg300=0.00 total=0\n`);
 
-await runArea(({ page, watched, url, directory, apply, kubectl, kubectlWith, open, sidebar, checkPage }) => {
+await runArea((area) => {
+  const { page, watched, url, directory, apply, kubectl, kubectlWith, open, sidebar, checkPage } = area;
+  let support;
   /** The tab with the list of clusters. `page` has the overview. */
   let list;
   const rest = (path) =>
     list.evaluate(async (target) => (await fetch(target)).json(), `/api/v1/organizations/demo/clusters${path}`);
   const finding = (text) => card(page, "Needs attention").getByText(text).waitFor();
+
+  /** Looks for `text` on the customer's page, or else on the cluster's overview. */
+  async function supportFinds(text, place) {
+    await findCustomer(support.page, "ann@example.com", "demo");
+    if (place === "overview") await row(support.page, "Clusters", "demo").getByRole("link").click();
+    await support.page.locator("main").getByText(text).first().waitFor();
+    // An open page would report the failed requests of the next step.
+    await support.page.goto("about:blank");
+  }
 
   async function expectHealth(state, reason) {
     const deadline = Date.now() + TIMEOUT_MS;
@@ -80,6 +93,11 @@ await runArea(({ page, watched, url, directory, apply, kubectl, kubectlWith, ope
         await list.goto(`${url}/o/demo/clusters`);
         await open("");
         await expectHealth("healthy", undefined);
+
+        const api = apiOf(page.context());
+        await api("POST", "/organizations/demo/members", { email: "ann@example.com", role: "viewer" });
+        const { secret } = await api("POST", "/fleet/operators", { name: "sam@example.com", role: "support" });
+        support = await accept(area, secret, "sam");
       },
     ],
     [
@@ -108,6 +126,7 @@ await runArea(({ page, watched, url, directory, apply, kubectl, kubectlWith, ope
 
         await expectHealth("degraded", "WebhookFailing");
         await finding(/check\.example\.com failed after ([89]|\d\d)\.\d s, and was ignored/);
+        await supportFinds(/admission webhook failed after \S+ s, and was ignored/i, "overview");
         await checkPage("webhook");
         kubectl("delete", "validatingwebhookconfiguration", "policy");
         await expectHealth("healthy", undefined);
@@ -130,6 +149,7 @@ await runArea(({ page, watched, url, directory, apply, kubectl, kubectlWith, ope
         setCpuPressure(98);
         await expectHealth("degraded", "HostBusy");
         assert.match(cli("fleet status"), /RoadsteadHostBusy/);
+        await supportFinds((await rest("/demo")).health.message, "customer");
         setCpuPressure(5);
         await expectHealth("healthy", undefined);
       },
@@ -146,6 +166,7 @@ await runArea(({ page, watched, url, directory, apply, kubectl, kubectlWith, ope
         assert.throws(() => kubectlWith(file, "get", "--raw", "/api"));
 
         await finding(`tried to join with the token ${id}`);
+        await supportFinds(`tried to join with the token ${id}`, "overview");
         assert.match(cli("cluster logs demo --org demo --component join"), new RegExp(id));
         await open("/join");
         await row(page, "Refused machines", id).waitFor();
@@ -193,6 +214,8 @@ await runArea(({ page, watched, url, directory, apply, kubectl, kubectlWith, ope
         }
         await row(page, "Incidents", "unreachable").getByText("ongoing").waitFor({ state: "detached" });
         await checkPage("incidents");
+        const { items } = await apiOf(page.context())("GET", "/fleet/incidents?organization=demo");
+        await supportFinds(sentence(items[0].message), "customer");
         assert.match(cli("cluster incidents demo --org demo"), /\d+s +a server of the control plane was unreachable/);
         await open("");
         await expectHealth("healthy", undefined);

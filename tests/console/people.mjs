@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { readdirSync, readFileSync } from "node:fs";
 import { request } from "playwright-core";
 import { watchedPage } from "./browser.mjs";
-import { settings } from "./steps.mjs";
+import { button, settings } from "./steps.mjs";
 
 export const PASSWORD = "a harbor of quiet words";
 export const IMAGE = "roadstead.local/demo:1";
@@ -33,11 +33,15 @@ export function mailedInvitation(folder, email) {
 }
 
 /** Invites a person, accepts the invitation, and returns a monitored page on which they are signed in. */
-export async function join({ browser, watched }, api, org, name, role) {
-  const { url } = settings();
+export async function join(area, api, org, name, role) {
   const email = `${name}@example.com`;
   const member = await api("POST", `/organizations/${org}/members`, { email, role });
-  const invitation = member.invitation ?? mailedInvitation(member.invitation_folder, email);
+  return await accept(area, member.invitation ?? mailedInvitation(member.invitation_folder, email), name);
+}
+
+/** Accepts an invitation with a new account, and returns a monitored page on which the person is signed in. */
+export async function accept({ browser, watched }, invitation, name) {
+  const { url } = settings();
   const guest = await request.newContext({ extraHTTPHeaders: { origin: url } });
   const accepted = await guest.post(`${url}/api/v1/invitations/accept`, {
     data: { invitation, name, password: PASSWORD },
@@ -53,6 +57,15 @@ export async function join({ browser, watched }, api, org, name, role) {
   });
   watched.push(person);
   return person;
+}
+
+/** Takes staff from a member's email address to the page of their organization, in two clicks. */
+export async function findCustomer(page, email, org) {
+  await page.goto(`${settings().url}/admin`);
+  await button(page, "Search").click();
+  await page.getByRole("combobox", { name: "Search" }).fill(email);
+  await page.getByRole("option", { name: `${email} User · ${org}` }).click();
+  await page.getByRole("heading", { name: org, level: 1 }).waitFor();
 }
 
 /** The objects of a small application in the namespace `web`. */

@@ -97,6 +97,9 @@ const home = createRoute({
   getParentRoute: () => app,
   path: "/",
   beforeLoad: async ({ context }) => {
+    if (context.identity.support)
+      throw redirect({ to: "/admin/$", params: { _splat: "organizations" }, replace: true });
+
     // An operator has no memberships but can access every organization.
     const first =
       context.identity.memberships[0]?.organization ?? (await queryClient.ensureQueryData(organizationsQuery))[0]?.name;

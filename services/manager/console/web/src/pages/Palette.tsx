@@ -1,11 +1,12 @@
-/** The command palette: finds pages, clusters, resource types and objects by name. It loads when it is first opened. */
+/** The command palette: finds pages, clusters, resource types and objects, and for staff any customer. It loads when it is first opened. */
 
 import { Dialog } from "@base-ui/react/dialog";
 import { type QueryClient, type QueryFunctionContext, useQueries, useQuery } from "@tanstack/react-query";
 import { useNavigate, useParams } from "@tanstack/react-router";
 import { type KeyboardEvent, useEffect, useId, useState } from "react";
 import * as calls from "../api/calls";
-import type { Cluster } from "../api/types";
+import { request } from "../api/http";
+import type { Cluster, SearchResult, SearchResults } from "../api/types";
 import { discoveryQuery, isAllowed, KubeCluster, rulesQuery } from "../kube/hooks";
 import { type ApiResource, pluralTitle, resourcePath, segment } from "../kube/resources";
 import type { KubeObject } from "../kube/types";
@@ -55,6 +56,42 @@ function pagesOf<Access>(sections: readonly Section<Access>[], access: Access, r
   );
 }
 
+/** A search reads every name in the fleet, so it waits for a pause in typing. */
+const TYPING_PAUSE_MS = 150;
+
+function entryOf({ kind, name, organization }: SearchResult): Entry {
+  const customer = `/admin/organizations${organization ? `/${segment(organization)}` : ""}`;
+  if (kind === "cell") return { text: name, hint: "Cell", target: `/admin/cells/${segment(name)}` };
+  if (kind === "user") return { text: name, hint: `User · ${organization ?? "in no organization"}`, target: customer };
+  if (kind !== "cluster") return { text: name, hint: "Customer", target: customer };
+  return {
+    text: name,
+    hint: `Cluster · ${organization}`,
+    target: `/o/${segment(organization ?? "")}/clusters/${segment(name)}`,
+  };
+}
+
+/** Searches the whole fleet. Returns the entries, and a status line while they are incomplete. */
+function useFleetSearch(text: string, isStaff: boolean): [Entry[], string | undefined] {
+  const [query, setQuery] = useState("");
+  useEffect(() => {
+    const timer = setTimeout(() => setQuery(text), TYPING_PAUSE_MS);
+    return () => clearTimeout(timer);
+  }, [text]);
+  const { data, isError } = useQuery({
+    queryKey: ["fleet-search", query],
+    queryFn: ({ signal }) => request<SearchResults>(`/fleet/search?query=${encodeURIComponent(query)}`, { signal }),
+    enabled: isStaff && query !== "",
+  });
+
+  if (!isStaff || text === "") return [[], undefined];
+  if (isError) return [[], "Failed to search the fleet."];
+  if (!data || query !== text) return [[], "Searching the fleet…"];
+  // The keywords let a match by ID or by a person's name pass the palette's own filter.
+  const entries = data.items.map((item) => ({ ...entryOf(item), keywords: query }));
+  return [entries, data.truncated ? "More match. Type more, or ORGANIZATION/NAME for a cluster." : undefined];
+}
+
 export default function Palette({ onClose }: { onClose: () => void }) {
   const identity = useIdentity();
   const { org = "", cluster } = useParams({ strict: false });
@@ -62,6 +99,10 @@ export default function Palette({ onClose }: { onClose: () => void }) {
     org !== "" && !identity.memberships.some((one) => one.organization === org && one.unmet_requirement);
   const permissions = useQuery({ ...permissionsQuery(calls.org(org)), enabled: isAdmitted }).data;
   const rights = permissions && rightsOf(org, permissions);
+  const isStaff = identity.operator || identity.support === true;
+  const fleetPermissions = useQuery({ ...permissionsQuery("/fleet"), enabled: isStaff }).data;
+  const [text, setText] = useState("");
+  const [found, fleetStatus] = useFleetSearch(text.trim(), isStaff);
   const entries: Entry[] = [
     ...(rights ? pagesOf(organizationSections, rights, `/o/${segment(org)}`, org) : []),
     ...identity.memberships.map(({ organization }) => ({
@@ -69,7 +110,7 @@ export default function Palette({ onClose }: { onClose: () => void }) {
       hint: "Organization",
       target: `/o/${segment(organization)}`,
     })),
-    ...(identity.operator ? pagesOf(adminSections, null, "/admin", "Admin") : []),
+    ...(fleetPermissions ? pagesOf(adminSections, rightsOf("", fleetPermissions), "/admin", "Admin") : []),
     ...pagesOf(accountSections, identity, "/account", "Your account"),
     { text: "Help and downloads", hint: "Page", keywords: "cli terraform documentation install", target: "/help" },
     ...(["light", "dark", "system"] as const).map((theme) => ({
@@ -77,9 +118,10 @@ export default function Palette({ onClose }: { onClose: () => void }) {
       hint: "Command",
       target: () => applyTheme(theme),
     })),
+    ...found,
   ];
-  const [text, setText] = useState("");
-  const props = { text, setText, entries, onClose };
+  const placeholder = isStaff ? "Search by name, ID or email address" : "Search clusters, objects and pages";
+  const props = { text, setText, entries, onClose, placeholder, ...(fleetStatus && { status: fleetStatus }) };
   return (
     <Dialog.Root open onOpenChange={onClose}>
       <Dialog.Portal>
@@ -136,6 +178,7 @@ type ResultsProps = {
   setText: (text: string) => void;
   entries: Entry[];
   onClose: () => void;
+  placeholder: string;
   status?: string;
 };
 
@@ -206,10 +249,16 @@ function OrganizationResults({
   const status = objects.some((query) => query.isPending)
     ? "Searching objects…"
     : `Searched objects in ${objects.filter((query) => query.isSuccess).length} of ${clusters.length} clusters.`;
-  return <Results {...rest} entries={all} {...(searched.length > 0 && { status })} />;
+  return (
+    <Results
+      {...rest}
+      entries={all}
+      {...(searched.length > 0 && { status: [rest.status, status].filter(Boolean).join(" ") })}
+    />
+  );
 }
 
-function Results({ text, setText, entries, onClose, status }: ResultsProps) {
+function Results({ text, setText, entries, onClose, placeholder, status }: ResultsProps) {
   const id = useId();
   const navigate = useNavigate();
   const [position, setPosition] = useState(0);
@@ -219,7 +268,14 @@ function Results({ text, setText, entries, onClose, status }: ResultsProps) {
     terms.every((term) => `${entry.text} ${entry.hint} ${entry.keywords ?? ""}`.toLowerCase().includes(term)),
   );
   const rank = ({ text }: Entry) => (text.toLowerCase() === phrase ? 0 : text.toLowerCase().startsWith(phrase) ? 1 : 2);
-  const shown = matches.sort((a, b) => rank(a) - rank(b)).slice(0, MAX_RESULTS);
+  // Staff find the clusters of the open organization twice.
+  const targets = new Set<unknown>();
+  const isFirst = ({ text, target }: Entry) =>
+    typeof target !== "string" || (!targets.has(text + target) && targets.add(text + target));
+  const shown = matches
+    .filter(isFirst)
+    .sort((a, b) => rank(a) - rank(b))
+    .slice(0, MAX_RESULTS);
   const active = Math.min(position, shown.length - 1);
   useEffect(() => {
     document.getElementById(`${id}-${active}`)?.scrollIntoView({ block: "nearest" });
@@ -245,7 +301,7 @@ function Results({ text, setText, entries, onClose, status }: ResultsProps) {
         aria-controls={id}
         aria-autocomplete="list"
         aria-activedescendant={active < 0 ? undefined : `${id}-${active}`}
-        placeholder="Search clusters, objects and pages"
+        placeholder={placeholder}
         autoComplete="off"
         spellCheck={false}
         value={text}

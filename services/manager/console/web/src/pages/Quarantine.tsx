@@ -39,6 +39,7 @@ export function QuarantineNote({ org, cluster }: { org: string; cluster: Cluster
 }
 
 export function QuarantinedClusters({ status }: { status: FleetStatus }) {
+  const { operator } = useIdentity();
   const clusters = status.isolation?.quarantined ?? [];
   if (clusters.length === 0) return null;
   return (
@@ -57,9 +58,7 @@ export function QuarantinedClusters({ status }: { status: FleetStatus }) {
             </td>
             <td>{effective_isolation} cells</td>
             <td className="message">{reason(quarantine)}</td>
-            <td className="row-actions">
-              <Release org={organization} id={id} name={name} />
-            </td>
+            <td className="row-actions">{operator && <Release org={organization} id={id} name={name} />}</td>
           </tr>
         ))}
       </Table>

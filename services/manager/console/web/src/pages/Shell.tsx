@@ -49,7 +49,7 @@ function TopBar() {
       <OrganizationSwitcher />
       <ClusterSlot.Target className="top-cluster" />
       <SearchButton />
-      {operator && (
+      {(operator || support) && (
         <Link to="/admin/$" params={{ _splat: "" }} className="button quiet wide-only">
           <Icon name="shield" /> Admin
         </Link>
@@ -107,7 +107,7 @@ function OrganizationSwitcher() {
       current={org}
       names={names}
       urlOf={(name) => `/o/${name}`}
-      all={operator ? { text: "All organizations", url: "/admin/organizations" } : undefined}
+      all={isStaff ? { text: "All organizations", url: "/admin/organizations" } : undefined}
     />
   );
 }
@@ -141,7 +141,9 @@ function UserMenu() {
         { heading: identity.user?.email ?? name },
         { text: "Account and security", onSelect: () => void navigate({ href: "/account" }) },
         { text: "Help and downloads", onSelect: () => void navigate({ to: "/help" }) },
-        ...(identity.operator ? [{ text: "Admin", onSelect: () => void navigate({ href: "/admin" }) }] : []),
+        ...(identity.operator || identity.support
+          ? [{ text: "Admin", onSelect: () => void navigate({ href: "/admin" }) }]
+          : []),
         "separator",
         ...themes.map(({ value, text }) => ({
           text,

@@ -16,17 +16,42 @@ import { NotFound } from "./Failed";
 import { Frame, useUrlBelow } from "./Frame";
 import { allowedSections, pageUrl } from "./navigation";
 import { organizationSections } from "./organization/sections";
+import { SuspensionBanner } from "./organization/SuspensionBanner";
 
 export const AccountArea = () => (
   <Frame name="your account" root="/account" path="/session" sections={accountSections} access={useIdentity()} />
 );
 
-export const AdminArea = () =>
-  useIdentity().operator ? (
-    <Frame name="Admin" root="/admin" path="/fleet" sections={adminSections} access={null} />
-  ) : (
-    <NotFound />
+export function AdminArea() {
+  const { operator, support } = useIdentity();
+  return operator || support ? <StaffPages /> : <NotFound />;
+}
+
+const Customer = lazy(() => import("./admin/Customer"));
+const Cell = lazy(() => import("./admin/Cell"));
+
+function StaffPages() {
+  const query = useQuery(permissionsQuery("/fleet"));
+  const rights = useMemo(() => query.data && rightsOf("", query.data), [query.data]);
+  const [list, name] = useUrlBelow(1).split("/");
+  if (!rights) {
+    const retry = <Button onClick={() => void query.refetch()}>Try again</Button>;
+    return (
+      <main id="content">
+        {query.error ? <ProblemNote error={asApiError(query.error)} action={retry} /> : <Loading label="Admin" />}
+      </main>
+    );
+  }
+
+  return (
+    <RightsContext value={rights}>
+      <Frame name="Admin" root="/admin" path="/fleet" sections={adminSections} access={rights}>
+        {name && list === "organizations" && <Customer key={name} name={name} />}
+        {name && list === "cells" && <Cell key={name} name={name} />}
+      </Frame>
+    </RightsContext>
   );
+}
 
 export function OrganizationArea() {
   const rights = useRights();
@@ -81,7 +106,10 @@ export function OrganizationLayout() {
 
   const pages = <Outlet key={org} />;
   return (
-    <RightsContext value={rights}>{rights.can("watch_events") ? <Live org={org}>{pages}</Live> : pages}</RightsContext>
+    <RightsContext value={rights}>
+      <SuspensionBanner />
+      {rights.can("watch_events") ? <Live org={org}>{pages}</Live> : pages}
+    </RightsContext>
   );
 }
 

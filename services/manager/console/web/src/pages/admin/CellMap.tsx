@@ -6,14 +6,17 @@ import { request } from "../../api/http";
 import type { CellInfo, CellState, ZoneInfo, ZoneState } from "../../api/types";
 import { bytes } from "../../kube/format";
 import { groupBy } from "../../live";
+import { useRights } from "../../rights";
 import { Badge, Button, Card, Note, Progress } from "../../ui/basics";
 import { Gauge } from "../../ui/layout";
 import { ConfirmDialog, showErrorToast } from "../../ui/overlays";
 import { counted } from "../../ui/units";
 import "../clusters.css";
 import { Polled, refreshFleet } from "../Polled";
+import { CellLink } from "./pageLinks";
 
 export default function CellMap() {
+  const { can } = useRights();
   return (
     <Card title="Fleet map">
       <Polled label="the cells" load={() => calls.all<CellInfo>("/cells")}>
@@ -25,7 +28,7 @@ export default function CellMap() {
                 <div key={zone} className="fleet-zone">
                   <header>
                     <h3>{zone ? `Zone ${zone}` : "No zone"}</h3>
-                    {zone && <ZoneActions zone={zone} cells={members} />}
+                    {zone && can("update_zone") && <ZoneActions zone={zone} cells={members} />}
                   </header>
                   {members.map((cell) => (
                     <CellTile key={cell.id} cell={cell} />
@@ -89,7 +92,8 @@ function ZoneDrainEffects({ zone: { active_cells, draining_cells, leaders, drain
   );
 }
 
-function CellTile({ cell }: { cell: CellInfo }) {
+export function CellTile({ cell }: { cell: CellInfo }) {
+  const mayDrain = useRights().can("update_cell");
   const { name, state = "active", resources } = cell;
   const problem =
     (state === "lost" && "lost") ||
@@ -106,9 +110,11 @@ function CellTile({ cell }: { cell: CellInfo }) {
   return (
     <div className="cell-tile" role="group" aria-label={`Cell ${name}`}>
       <header>
-        <strong>{name}</strong>
+        <strong>
+          <CellLink name={name} />
+        </strong>
         <Badge tone={problem ? "bad" : state === "draining" ? "busy" : "good"}>{problem || state}</Badge>
-        {state === "active" && (
+        {mayDrain && state === "active" && (
           <ConfirmDialog
             title={`Drain the cell ${name}?`}
             trigger={<Button aria-label={`Drain ${name}`}>Drain</Button>}
@@ -119,7 +125,7 @@ function CellTile({ cell }: { cell: CellInfo }) {
             that no other cell can take stays.
           </ConfirmDialog>
         )}
-        {state === "draining" && (
+        {mayDrain && state === "draining" && (
           <Button aria-label={`Resume ${name}`} onClick={() => void setState("active").catch(showErrorToast)}>
             Resume
           </Button>

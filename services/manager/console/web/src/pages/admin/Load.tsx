@@ -6,12 +6,13 @@ import type { CellStats, FleetStatus } from "../../api/types";
 import { bytes } from "../../kube/format";
 import { Badge, Card, Table } from "../../ui/basics";
 import { Polled } from "../Polled";
+import { CellLink, CustomerLink } from "./pageLinks";
 
 const usedPercent = (free: number, total: number) => `${Math.round(100 - (100 * free) / Math.max(total, 1))} %`;
 const milliseconds = (seconds: number) => `${(seconds * 1000).toFixed(1)} ms`;
 
 /** The columns of a cell's measurements. */
-const MEASUREMENTS: readonly (readonly [string, (stats: CellStats) => string | number])[] = [
+export const MEASUREMENTS: readonly (readonly [string, (stats: CellStats) => string | number])[] = [
   ["Replicas", (stats) => Object.values(stats.replicas).reduce((sum, count) => sum + count, 0)],
   ["Leaders", (stats) => stats.leaders],
   ["Elected", (stats) => stats.leader_changes],
@@ -84,7 +85,9 @@ function HeaviestClusters({ status }: { status: FleetStatus }) {
                   {name}
                 </Link>
               </th>
-              <td>{organization}</td>
+              <td>
+                <CustomerLink name={organization} />
+              </td>
               <td>{load.requests_per_second.toFixed(1)}</td>
               <td>{bytes(load.memory_bytes)}</td>
             </tr>

@@ -2,6 +2,7 @@
 
 import * as calls from "../../api/calls";
 import type { FleetMember, FleetStatus } from "../../api/types";
+import { useRights } from "../../rights";
 import { Badge, Button, Table } from "../../ui/basics";
 import { ConfirmDialog } from "../../ui/overlays";
 import { formatTime } from "../../ui/units";
@@ -16,6 +17,7 @@ export default function Members() {
 }
 
 function MemberTable({ status }: { status: FleetStatus }) {
+  const { can } = useRights();
   return (
     <Table label="Fleet members" head={["Name", "Role", "Zone", "Host", "State", "Version", "Certificate expires", ""]}>
       {status.members.map((member) => (
@@ -30,9 +32,7 @@ function MemberTable({ status }: { status: FleetStatus }) {
           </td>
           <td>{member.build.version}</td>
           <td>{formatTime(member.certificate_expires_at)}</td>
-          <td className="row-actions">
-            <RemoveMember member={member} />
-          </td>
+          <td className="row-actions">{can("remove_fleet_member") && <RemoveMember member={member} />}</td>
         </tr>
       ))}
     </Table>

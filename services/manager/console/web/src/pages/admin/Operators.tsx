@@ -1,4 +1,4 @@
-/** The fleet's operators, the API tokens that belong to no organization, and the recovery of accounts. */
+/** The fleet's operators and support engineers, the API tokens that belong to no organization, and the recovery of accounts. */
 
 import { useState } from "react";
 import { request } from "../../api/http";
@@ -35,6 +35,7 @@ export default function Operators({ path }: { path: string }) {
         id={(operator) => operator.name}
         columns={[
           ["Email", (operator) => operator.name],
+          ["Role", (operator) => operator.role],
           ["State", (operator) => (operator.invited ? "invited" : "active")],
         ]}
         fields={[
@@ -45,8 +46,24 @@ export default function Operators({ path }: { path: string }) {
             required: true,
             hint: "Without a mail server, you get a code for the page /accept.",
           },
+          {
+            name: "role",
+            label: "Role",
+            type: "choice",
+            cards: true,
+            required: true,
+            options: [
+              {
+                value: "support",
+                text: "Support",
+                hint: "Reads the state of customers and cells, and changes nothing.",
+              },
+              { value: "operator", text: "Operator", hint: "Has full access to the fleet." },
+            ],
+          },
         ]}
-        deletion="The person loses the operator role. Their sessions, API tokens and kubeconfigs stop working."
+        initial={{ role: "support" }}
+        deletion="The person loses the role. Their sessions, API tokens and kubeconfigs stop working."
       />
       <ResourceTable<ApiToken>
         title="Operator and metrics tokens"

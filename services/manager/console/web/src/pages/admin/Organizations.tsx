@@ -1,37 +1,44 @@
 /** All organizations of the fleet. */
 
-import { useQuery } from "@tanstack/react-query";
-import { Link, useNavigate } from "@tanstack/react-router";
+import { useNavigate } from "@tanstack/react-router";
 import * as calls from "../../api/calls";
-import type { Organization } from "../../api/types";
+import type { OrganizationSummary } from "../../api/types";
+import { useRights } from "../../rights";
 import { organizationsQuery, queryClient } from "../../router";
-import { Button, Empty } from "../../ui/basics";
-import { type Column, DataTable } from "../../ui/DataTable";
+import { Badge, Button, Empty } from "../../ui/basics";
+import type { Column } from "../../ui/DataTable";
 import { EditDialog } from "../../ui/EditDialog";
-import { Heading, Loaded } from "../../ui/layout";
+import { Heading } from "../../ui/layout";
 import { showToast } from "../../ui/overlays";
 import { formatTime } from "../../ui/units";
 import { nameField } from "../commonFields";
+import { CustomerLink } from "./pageLinks";
+import { PagedTable } from "./PagedTable";
 
-const pageLink = (org: string, tab: string, text: string) => (
-  <Link to="/o/$org/$tab" params={{ org, tab }}>
-    {text}
-  </Link>
-);
-
-const columns: readonly Column<Organization>[] = [
-  { title: "Name", width: 12, value: ({ name }) => name, cell: ({ name }) => pageLink(name, "clusters", name) },
+const columns: readonly Column<OrganizationSummary>[] = [
+  {
+    title: "Name",
+    value: ({ organization }) => organization.name,
+    cell: ({ organization }) => <CustomerLink name={organization.name} />,
+  },
+  {
+    title: "State",
+    value: ({ subscription }) => (subscription.suspended ? "suspended" : "active"),
+    cell: ({ subscription }) =>
+      subscription.suspended ? <Badge tone="bad">suspended</Badge> : <Badge tone="good">active</Badge>,
+  },
+  { title: "Plan", value: ({ subscription }) => subscription.plan ?? "" },
+  { title: "Clusters", value: ({ clusters }) => clusters },
   {
     title: "Created",
-    width: 13,
-    value: ({ created_at }) => Date.parse(created_at),
-    cell: ({ created_at }) => formatTime(created_at),
+    value: ({ organization }) => Date.parse(organization.created_at),
+    cell: ({ organization }) => formatTime(organization.created_at),
   },
-  { title: "", cell: ({ name }) => pageLink(name, "plan", "Plan and suspension") },
 ];
 
 export default function Organizations() {
   const navigate = useNavigate();
+  const { can } = useRights();
   const create = async (_: object, { name }: { name: string }) => {
     await calls.createOrganization(name);
     await queryClient.invalidateQueries({ queryKey: organizationsQuery.queryKey });
@@ -48,30 +55,25 @@ export default function Organizations() {
       <Heading
         title="Organizations"
         actions={
-          <EditDialog
-            title="Create an organization"
-            trigger={trigger}
-            submit="Create"
-            fields={[nameField]}
-            object={{ name: "" }}
-            onSave={create}
-          />
+          can("create_organization") && (
+            <EditDialog
+              title="Create an organization"
+              trigger={trigger}
+              submit="Create"
+              fields={[nameField]}
+              object={{ name: "" }}
+              onSave={create}
+            />
+          )
         }
       />
-      <Loaded query={useQuery(organizationsQuery)} label="organizations">
-        {(rows) => (
-          <DataTable
-            label="Organizations"
-            rows={rows}
-            columns={columns}
-            id={({ id }) => id}
-            filterParam="q"
-            empty={
-              <Empty title="No organizations yet">Each tenant has one, with its own people, clusters and bill.</Empty>
-            }
-          />
-        )}
-      </Loaded>
+      <PagedTable
+        label="Organizations"
+        path="/fleet/organizations"
+        columns={columns}
+        id={({ organization }) => organization.id}
+        empty={<Empty title="No organizations yet">Each tenant has one, with its own people, clusters and bill.</Empty>}
+      />
     </>
   );
 }

@@ -1,9 +1,13 @@
 /** The sections of the operator's area. Each page is loaded on its first visit. */
 
 import { lazy } from "react";
+import type { OperationId } from "../../api/types";
+import type { Rights } from "../../rights";
 import type { Section } from "../navigation";
 
-export const adminSections: readonly Section<unknown>[] = [
+const may = (operation: OperationId) => (rights: Rights) => rights.can(operation);
+
+export const adminSections: readonly Section<Rights>[] = [
   {
     title: "Overview",
     icon: "home",
@@ -23,38 +27,71 @@ export const adminSections: readonly Section<unknown>[] = [
     icon: "grid",
     pages: [
       { path: "members", title: "Members", Page: lazy(() => import("./Members")) },
-      { path: "enrollment", title: "Enrollment tokens", Page: lazy(() => import("./EnrollmentTokens")) },
+      {
+        path: "enrollment",
+        title: "Enrollment tokens",
+        needs: may("list_enrollment_tokens"),
+        Page: lazy(() => import("./EnrollmentTokens")),
+      },
     ],
   },
   {
     title: "Shards",
     icon: "shield",
-    pages: [{ path: "shards", title: "Shards", Page: lazy(() => import("./Shards")) }],
+    pages: [{ path: "shards", title: "Shards", needs: may("list_shards"), Page: lazy(() => import("./Shards")) }],
   },
   {
     title: "Organizations",
     icon: "people",
     pages: [
       { path: "organizations", title: "Organizations", Page: lazy(() => import("./Organizations")) },
-      { path: "sign-ups", title: "Sign-ups", keywords: "approve", Page: lazy(() => import("./PendingSignUps")) },
+      { path: "clusters", title: "All clusters", Page: lazy(() => import("./Clusters")) },
+      {
+        path: "sign-ups",
+        title: "Sign-ups",
+        keywords: "approve",
+        needs: may("list_pending_sign_ups"),
+        Page: lazy(() => import("./PendingSignUps")),
+      },
     ],
   },
   {
     title: "Plans and prices",
     icon: "card",
-    pages: [{ path: "plans", title: "Plans and prices", Page: lazy(() => import("./Plans")) }],
+    pages: [
+      { path: "plans", title: "Plans and prices", needs: may("update_plan"), Page: lazy(() => import("./Plans")) },
+    ],
   },
   {
     title: "Cloud",
     icon: "cloud",
-    pages: [{ path: "cloud", title: "Cloud", keywords: "providers orphans", Page: lazy(() => import("./Cloud")) }],
+    pages: [
+      {
+        path: "cloud",
+        title: "Cloud",
+        keywords: "providers orphans",
+        needs: may("list_cloud_orphans"),
+        Page: lazy(() => import("./Cloud")),
+      },
+    ],
   },
   {
     title: "Software",
     icon: "box",
     pages: [
-      { path: "releases", title: "Releases", keywords: "agent clients", Page: lazy(() => import("./AgentRelease")) },
-      { path: "addons", title: "Add-on catalog", Page: lazy(() => import("./AddonCatalog")) },
+      {
+        path: "releases",
+        title: "Releases",
+        keywords: "agent clients",
+        needs: may("get_agent_release"),
+        Page: lazy(() => import("./AgentRelease")),
+      },
+      {
+        path: "addons",
+        title: "Add-on catalog",
+        needs: may("list_addon_catalog_entries"),
+        Page: lazy(() => import("./AddonCatalog")),
+      },
     ],
   },
   {
@@ -65,6 +102,7 @@ export const adminSections: readonly Section<unknown>[] = [
         path: "maintenance",
         title: "Maintenance",
         keywords: "upgrade rebalancing key recovery",
+        needs: may("get_rebalance"),
         Page: lazy(() => import("./Maintenance")),
       },
     ],
@@ -92,6 +130,13 @@ export const adminSections: readonly Section<unknown>[] = [
   {
     title: "Audit",
     icon: "pulse",
-    pages: [{ path: "audit", title: "Audit log", Page: lazy(() => import("../activity/ManagementAudit")) }],
+    pages: [
+      {
+        path: "audit",
+        title: "Audit log",
+        needs: may("list_fleet_audit_events"),
+        Page: lazy(() => import("../activity/ManagementAudit")),
+      },
+    ],
   },
 ];

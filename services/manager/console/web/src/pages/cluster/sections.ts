@@ -258,7 +258,7 @@ export const clusterSections: readonly Section<ClusterAccess>[] = [
         keywords: "oidc admission rotate sink",
         Page: lazy(() => import("../settings/Security")),
       },
-      { path: "addons", title: "Add-ons", Page: lazy(() => import("../settings/Addons")) },
+      { path: "addons", title: "Add-ons", needs: may("list_addons"), Page: lazy(() => import("../settings/Addons")) },
       {
         path: "danger",
         title: "Danger zone",

@@ -34,7 +34,12 @@ export default function Deleted() {
   }).data;
   const mayRecover = ({ id }: Cluster) =>
     can("recover_cluster") && (recoverable?.some((one) => one.id === id) ?? false);
-  const receipts = useQuery({ queryKey: ["receipts", org, version], queryFn: () => calls.receipts(org), ...options });
+  const receipts = useQuery({
+    queryKey: ["receipts", org, version],
+    queryFn: () => calls.receipts(org),
+    ...options,
+    enabled: can("list_receipts"),
+  });
   return (
     <div className="stack">
       <Loaded query={retained} label="deleted clusters">

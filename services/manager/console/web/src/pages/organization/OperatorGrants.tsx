@@ -34,6 +34,12 @@ export default function OperatorGrants({ path }: { path: string }) {
       empty: "The whole organization",
       hint: "The whole organization includes its members and tokens.",
     },
+    {
+      name: "grantee",
+      label: "Support engineer",
+      rules: { type: "email" },
+      hint: "The email address of a person with the support role, who gets read-only access instead of you.",
+    },
     { name: "reason", label: "Reason", hint: "The organization's members see this.", required: true },
     {
       name: "expires_in_seconds",
@@ -56,7 +62,7 @@ export default function OperatorGrants({ path }: { path: string }) {
       path={`${path}/operator-grants`}
       id={(grant) => grant.id}
       columns={[
-        ["Operator", (grant) => grant.operator],
+        ["Operator", (grant) => (grant.read_only ? `${grant.operator} (read-only)` : grant.operator)],
         ["Created", (grant) => formatTime(grant.created_at)],
         ["Cluster", (grant) => grant.cluster ?? "Whole organization"],
         ["Reason", (grant) => grant.reason],
@@ -73,7 +79,9 @@ export default function OperatorGrants({ path }: { path: string }) {
                 confirm="Approve"
                 onConfirm={() => decide(grant, "approve")}
               >
-                The operator can read and change everything in{" "}
+                {grant.read_only
+                  ? "This support engineer can see what your viewers see in"
+                  : "The operator can read and change everything in"}{" "}
                 {grant.cluster ? `the cluster ${grant.cluster}` : "all clusters"} until {formatTime(grant.expires_at)}.
               </ConfirmDialog>
             )}

@@ -13,7 +13,6 @@ import { LIMITS, priceFields } from "./planFields";
 
 export default function Quotas({ path }: { path: string }) {
   const editable = useRights().can("update_subscription");
-  const subscription = useResource<Subscription>(`${path}/subscription`).data;
   const plans = useResources<BillingPlan>(editable ? "/fleet/plans" : undefined).data ?? [];
   const fields: FieldSpec[] = [
     {
@@ -23,38 +22,10 @@ export default function Quotas({ path }: { path: string }) {
       options: plainOptions(["unlimited", "sign-up", ...plans.map(({ name }) => name)]),
       required: true,
     },
-    {
-      name: "suspended",
-      label: "Suspended",
-      type: "switch",
-      hint: "Its clusters are hibernated, and its members can only read and delete.",
-      when: () => editable,
-    },
-    {
-      name: "suspension_reason",
-      label: "Reason for the suspension",
-      hint: "The members see it.",
-      when: ({ suspended }: Subscription) => editable && suspended === true,
-    },
   ];
-  const review = async ({ suspended }: Subscription) => ({
-    needs_confirmation: suspended === true,
-    messages: [
-      "All clusters of the organization will be hibernated. Their Kubernetes APIs refuse every request until the suspension ends.",
-    ],
-  });
   return (
     <div className="settings">
-      {subscription?.suspended && (
-        <Note tone="bad">This organization is suspended. {subscription.suspension_reason}</Note>
-      )}
-      <ResourceCard<Subscription>
-        title="Plan"
-        path={`${path}/subscription`}
-        fields={fields}
-        editable={editable}
-        review={review}
-      />
+      <ResourceCard<Subscription> title="Plan" path={`${path}/subscription`} fields={fields} editable={editable} />
       <Card title="Limits">
         <Loaded query={useResources<OrganizationQuota>(`${path}/quotas`)} label="the limits">
           {(quotas) => (

@@ -47,7 +47,12 @@ export const organizationSections: readonly Section<Rights>[] = [
         needs: may("list_service_accounts"),
         Page: lazy(() => import("./ServiceAccounts")),
       },
-      { path: "tokens", title: "API tokens", needs: may("list_members"), Page: lazy(() => import("./Tokens")) },
+      {
+        path: "tokens",
+        title: "API tokens",
+        needs: (rights) => rights.can("list_members") && rights.can("list_tokens"),
+        Page: lazy(() => import("./Tokens")),
+      },
     ],
   },
   {
