@@ -3,6 +3,8 @@
 //! PostgreSQL, the manager and the gateways are real processes. The cells are fakes in this process, which enroll
 //! and send heartbeats like real ones. Their clusters are inserted with SQL while the manager is stopped.
 
+mod search;
+
 use std::fmt::Write;
 use std::fs::File;
 use std::net::SocketAddr;
@@ -113,6 +115,27 @@ impl Installation<'_> {
         Ok(std::fs::write(self.config(name), common + settings)?)
     }
 
+    /// Configures a manager, and creates a fleet in `database`. Also returns the address at which members join.
+    fn init(&self, database: &str) -> Result<(OperatorAccess, SocketAddr)> {
+        let api = free_port()?;
+        let rpc = free_port()?;
+        self.configure(
+            "manager",
+            &format!(
+                "database: {{ url: '{database}' }}\napi: {{ listen: '{api}' }}\nfleet: {{ listen: '{rpc}' }}\n\
+                 clusters: {{ domain: bench.example }}\n"
+            ),
+        )?;
+        self.run("manager", &["fleet", "init"])?;
+
+        let read = |file: &str| std::fs::read_to_string(self.dir.join("manager").join(file));
+        let url = format!("https://{api}");
+        let ca_pem = read("fleet-ca.pem")?;
+        let token = read("admin.token")?.trim().to_owned();
+        let client = ManagerClient::new(&url, &ca_pem, &token)?;
+        Ok((OperatorAccess { client, url, ca_pem, token }, rpc))
+    }
+
     /// Runs a command with the configuration of `name` to completion.
     fn run(&self, name: &str, args: &[&str]) -> Result<()> {
         let mut command = command_with_death_signal(self.binary, Signal::SIGKILL);
@@ -153,22 +176,7 @@ impl FleetBench {
         let mut postgres = TestPostgres::start()?;
         let fleet = Installation { binary, dir: dir.path() };
         let database = postgres.database()?;
-        let api = free_port()?;
-        let rpc = free_port()?;
-        fleet.configure(
-            "manager",
-            &format!(
-                "database: {{ url: '{database}' }}\napi: {{ listen: '{api}' }}\nfleet: {{ listen: '{rpc}' }}\n\
-                 clusters: {{ domain: bench.example }}\n"
-            ),
-        )?;
-        fleet.run("manager", &["fleet", "init"])?;
-        let read = |file: &str| std::fs::read_to_string(dir.path().join("manager").join(file));
-        let url = format!("https://{api}");
-        let ca_pem = read("fleet-ca.pem")?;
-        let token = read("admin.token")?.trim().to_owned();
-        let operator =
-            OperatorAccess { client: ManagerClient::new(&url, &ca_pem, &token)?, url, ca_pem, token };
+        let (operator, rpc) = fleet.init(&database)?;
         let client = &operator.client;
 
         let mut manager = fleet.start("manager", "manager")?;

@@ -71,6 +71,7 @@ const SECTIONS: &[&str] = &[
     "scheduling",
     "large",
     "fleet",
+    "search",
     "neighbors",
     "autoscaler",
 ];
@@ -273,6 +274,9 @@ fn main() -> Result<()> {
     }
     if arguments.is_selected("fleet") {
         results.record("fleet", runtime.block_on(arguments.fleet.run(&arguments.binary)));
+    }
+    if arguments.is_selected("search") {
+        results.record("search", runtime.block_on(arguments.fleet.search(&arguments.binary)));
     }
     if arguments.is_selected("neighbors") {
         results.record("neighbors", arguments.neighbors.run(&arguments.binary, arguments.replicas));
