@@ -46,9 +46,9 @@ const SUBCATEGORIES: &[Subcategory] = &[
         audience: TENANTS,
         subject: "clusters",
         resources: "addon cluster cluster_hibernation cluster_settings",
-        data_sources: "addon_catalog addons cluster cluster_availability cluster_keys cluster_status \
-            cluster_storage cluster_upgrade_check cluster_usage clusters control_plane_logs deleted_clusters \
-            operations receipts restore_point restore_points versions",
+        data_sources: "addon_catalog addons cluster cluster_availability cluster_incidents cluster_keys \
+            cluster_status cluster_storage cluster_upgrade_check cluster_usage clusters control_plane_logs \
+            deleted_clusters operations receipts restore_point restore_points versions",
     },
     Subcategory {
         audience: TENANTS,
@@ -78,8 +78,8 @@ const SUBCATEGORIES: &[Subcategory] = &[
         resources: "addon_catalog_entry agent_release branding cell_state enrollment_token fleet_identity_provider \
             operator rebalancing safeguards",
         data_sources: "addon_catalog_entries cell_stop_check cells cloud_orphans cluster_placement \
-            enrollment_tokens fleet_audit_events fleet_ca fleet_format fleet_members fleet_status operators \
-            recovery_status shards",
+            enrollment_tokens fleet_audit_events fleet_ca fleet_format fleet_incidents fleet_members fleet_status \
+            operators recovery_status shards",
     },
     Subcategory {
         audience: OPERATORS,

@@ -37,7 +37,7 @@ const SECTIONS: &[(&str, &[Section])] = &[
         "roadstead cluster",
         &[
             ("Everyday commands", &["create", "connect", "list", "get", "update", "delete"]),
-            ("Control plane", &["settings", "usage", "storage", "logs", "hibernate", "wake"]),
+            ("Control plane", &["settings", "usage", "storage", "logs", "incidents", "hibernate", "wake"]),
             ("Kubernetes version", &["versions", "upgrade", "rollback"]),
             (
                 "Backups and copies",
@@ -53,7 +53,7 @@ const SECTIONS: &[(&str, &[Section])] = &[
     (
         "roadstead fleet",
         &[
-            ("Health", &["status", "audit", "support-bundle"]),
+            ("Health", &["status", "incidents", "audit", "support-bundle"]),
             ("Tenants", &["search", "org", "clusters", "cluster", "grant", "sign-up", "recover-account"]),
             (
                 "What tenants are offered",

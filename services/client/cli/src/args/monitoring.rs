@@ -1,4 +1,4 @@
-//! `roadstead fleet status` and `roadstead fleet support-bundle`.
+//! `roadstead fleet status`, `roadstead fleet incidents` and `roadstead fleet support-bundle`.
 
 use std::path::PathBuf;
 
@@ -25,7 +25,7 @@ pub enum MonitoringCommand {
         org: Option<base_ids::Slug>,
         /// List only the incidents that affected this cluster of the organization
         #[arg(long, requires = "org")]
-        cluster: Option<base_ids::Slug>,
+        cluster: Option<fleet_model::ClusterRef>,
         /// List only the incidents in which this cell failed
         #[arg(long)]
         cell: Option<base_ids::Slug>,

@@ -1,4 +1,4 @@
-//! `roadstead fleet status` and `roadstead fleet support-bundle`.
+//! `roadstead fleet status`, `roadstead fleet incidents` and `roadstead fleet support-bundle`.
 
 use std::path::Path;
 
@@ -80,7 +80,7 @@ pub(super) async fn run(
         }
         MonitoringCommand::Incidents { org, cluster, cell, output_args } => {
             let cluster = match org.as_ref().zip(cluster) {
-                Some((org, name)) => Some(client.cluster(org, &name).await?.id),
+                Some((org, cluster)) => Some(client.cluster(org, cluster).await?.id),
                 None => None,
             };
             let filter = fleet_model::incident::IncidentFilter { cluster, organization: org, cell };

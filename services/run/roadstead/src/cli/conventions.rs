@@ -29,6 +29,7 @@ const MAY_USE_THE_DEFAULT: &[&str] = &[
     "cluster get",
     "cluster hibernate",
     "cluster import",
+    "cluster incidents",
     "cluster join-command",
     "cluster join-token list",
     "cluster kubeconfig",
@@ -57,8 +58,15 @@ const MAY_USE_THE_DEFAULT: &[&str] = &[
 ];
 
 /// The commands in which `--cluster` is a filter, a scope or a value. Without it, they apply to no particular cluster.
-const HAVE_NO_TARGET: &[&str] =
-    &["cell inspect", "context update", "fleet audit", "fleet grant create", "org audit", "token create"];
+const HAVE_NO_TARGET: &[&str] = &[
+    "cell inspect",
+    "context update",
+    "fleet audit",
+    "fleet grant create",
+    "fleet incidents",
+    "org audit",
+    "token create",
+];
 
 fn is_cluster_option(argument: &Arg) -> bool {
     argument.get_long() == Some("cluster")

@@ -1,0 +1,3 @@
+data "roadstead_fleet_incidents" "example" {
+  cell = "cell-1"
+}
