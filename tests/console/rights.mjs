@@ -9,7 +9,7 @@ import { join as joinPath } from "node:path";
 import { checkLayouts, NARROW, runArea, WIDE } from "./area.mjs";
 import { screenshotter } from "./browser.mjs";
 import { apiOf, join, shopObjects } from "./people.mjs";
-import { button, dialogClosed, dismissToasts, settings, settled } from "./steps.mjs";
+import { button, dialogClosed, dismissToasts, link, settings, settled, submitDialog } from "./steps.mjs";
 
 const isLong = process.env.CONSOLE_LONG === "1";
 const LAYOUTS = isLong
@@ -242,6 +242,29 @@ await runArea((area) => {
           items.filter((event) => event.responseStatus?.code === 403).map((event) => event.requestURI),
           [],
         );
+      },
+    ],
+    [
+      "a guest has only the shared namespace, and undoes a deletion there",
+      async () => {
+        const guest = await join(area, people.api, "demo", "gus", "guest");
+        const entry = { name: "gus", principal: "gus@example.com", policy: "edit", namespaces: ["web"] };
+        await people.api("POST", `${REST_CLUSTER}/access-entries`, entry);
+        const organization = await tour(guest, "guest-organization", "/o/demo");
+        assert.deepEqual(organization.sections, ["Clusters"]);
+        assertLacks(organization, ["Create cluster"]);
+        if (isLong) assertLacks(await tour(guest, "guest", CLUSTER), ADMIN_CONTROLS);
+
+        kubectl("-n", "web", "delete", "configmap", "prices");
+        await guest.page.goto(`${area.url}${CLUSTER}`);
+        await link(guest.page.locator(".sidebar"), "Activity").click();
+        await link(guest.page, "Changes").click();
+        await guest.page.locator(".change").filter({ hasText: "deleted ConfigMap prices" }).click();
+        await button(guest.page, "Undo").click();
+        await guest.page.getByText("This creates the object again under your name").waitFor();
+        await submitDialog(guest.page, "Undo deletion");
+        kubectl("-n", "web", "get", "configmap", "prices");
+        await guest.context.close();
       },
     ],
     [
