@@ -312,7 +312,15 @@ fn signing_in(fleet: &TestFleet) -> Result<()> {
     // A user with only one organization does not need `--org`.
     ensure!(ann.run("cluster list -o json")?.json()?["items"] == serde_json::json!([]));
     ann.run("member list")?.fails(4, "admin")?;
-    ann.run("fleet org create evil")?.fails(3, "no such")?;
+    ann.run("fleet org create evil")?.fails(4, "requires the operator role")?;
+    ann.run("cell list")?.fails(4, "requires the operator role")?;
+    for (line, expected) in [
+        ("cell replace cell-1", "The cell still works"),
+        ("fleet org suspend acme", "This stops the control planes of"),
+        ("fleet org delete acme", "This erases organization acme with 1 member"),
+    ] {
+        operator.run(line)?.fails(2, expected)?;
+    }
     ann.run("cluster list --org elsewhere")?.fails(3, "no such organization")?;
     operator.run("token create early --role admin --org acme")?.fails(4, "grant")?;
     let grant = operator.run("fleet grant create --reason test --org acme -o json")?.json()?;
@@ -566,6 +574,7 @@ fn default_cluster(fleet: &TestFleet) -> Result<()> {
     let admin = |line: &str| fleet.cli(line);
     let refusal =
         |line: &str| Ok::<_, anyhow::Error>(admin(line).err().context(line.to_owned())?.to_string());
+    admin("fleet grant create --cluster store --org acme --reason test")?;
     admin("context update --cluster store --org acme")?;
     let refused = refusal("cluster settings update --set time_to_live_seconds=3600 --yes")?;
     ensure!(refused.contains("does not use the default cluster"), "{refused}");
@@ -579,7 +588,6 @@ fn default_cluster(fleet: &TestFleet) -> Result<()> {
     ensure!(ann.run("cluster settings get -o json")?.json()?["time_to_live_seconds"] == 7200);
 
     // A member with one namespace gets it in the context, and the suggested command works.
-    admin("fleet grant create --cluster store --org acme --reason test")?;
     let warned = refusal("access create bob --principal bob@example.com --policy view -c store --org acme")?;
     ensure!(warned.contains("bob@example.com is not a member"), "{warned}");
     admin("access update creator --cluster store --org acme --policy edit --namespace kube-public --yes")?;

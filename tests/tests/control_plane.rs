@@ -329,7 +329,7 @@ fn the_cli_creates_lists_and_deletes_a_cluster() -> Result<()> {
         (vec!["cluster", "create", "acme"], "has a cluster named acme"),
         (vec!["cluster", "get", "none"], "there is no such cluster"),
         (vec!["cluster", "list", "--org", "strangers"], "there is no such organization"),
-        (vec!["fleet", "org", "delete", "demo"], "still has clusters"),
+        (vec!["fleet", "org", "delete", "demo", "--yes"], "still has clusters"),
     ] {
         let error = fleet.roadstead(&args).unwrap_err().to_string();
         ensure!(error.contains(expected), "{args:?}: {error}");
@@ -390,7 +390,7 @@ fn tenants_are_isolated() -> Result<()> {
         ensure!(error.contains("Not found"), "{args:?}: {error}");
     }
     fleet.roadstead(&["cluster", "delete", "red", "--org", "red", "--purge", "--yes"])?;
-    fleet.roadstead(&["fleet", "org", "delete", "red"])?;
+    fleet.roadstead(&["fleet", "org", "delete", "red", "--yes"])?;
     Ok(())
 }
 

@@ -320,6 +320,6 @@ fn provider_runs_its_program_until_it_is_removed(machine: &Machine) -> Result<()
 
     let mut too_new = machine.command("provider run --config provider.yaml")?;
     ensure!(too_new.env("ROADSTEAD_TEST_VERSION", "9.0.0,8,9").status()?.code() == Some(78));
-    machine.ok("fleet remove provider aws")?;
+    machine.ok("fleet remove provider aws --yes")?;
     machine.fails("provider run --config provider.yaml", 78, "was removed from the fleet")
 }

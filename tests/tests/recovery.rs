@@ -124,7 +124,7 @@ impl RecoveryLab {
                 Ok(client.cells().await?.iter().any(|listed| listed.name == cell && !listed.reachable))
             })
             .await?;
-            self.run(&format!("cell replace {cell} --wait=false"))?;
+            self.run(&format!("cell replace {cell} --yes --wait=false"))?;
             self.run("fleet cluster rebuild solo --org acme")?;
             self.wait_for_output("fleet recovery-status", "clusters left to restore: 0").await
         }

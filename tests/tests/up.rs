@@ -167,7 +167,7 @@ fn fleet_starts_on_a_full_disk_and_recovers_when_space_is_freed() -> Result<()> 
     std::fs::remove_file("/mnt/filler")?;
     fleet.roadstead(&["fleet", "org", "create", "acme"])?;
     fleet.roadstead(&["token", "create", "ci", "--role", "admin", "--org", "acme"])?;
-    fleet.roadstead(&["fleet", "org", "delete", "acme"]).map(drop)
+    fleet.roadstead(&["fleet", "org", "delete", "acme", "--yes"]).map(drop)
 }
 
 #[test]
@@ -268,7 +268,7 @@ fn fleet_starts_while_the_demo_cluster_is_hibernated() -> Result<()> {
     let mut fleet =
         TestFleet::start(FleetOptions { nodes: 1, unprivileged: true, ..FleetOptions::default() })?;
     for (commands, expected) in [
-        (&["fleet org suspend demo"][..], "organization demo is suspended"),
+        (&["fleet org suspend demo --yes"][..], "organization demo is suspended"),
         (&["fleet org resume demo", "cluster hibernate demo --yes"], "cluster demo is hibernated"),
         (&["cluster wake demo"], "node-1 ready"),
     ] {

@@ -139,7 +139,7 @@ async fn lose_cells(fleet: &mut TestFleet) -> Result<()> {
 
     // The replacement has a quorum only if the rebuilt replica votes.
     let paused = PausedCell::cell(fleet, dead)?;
-    fleet.cli(&format!("cell replace cell-{dead} --timeout 90s"))?;
+    fleet.cli(&format!("cell replace cell-{dead} --yes --timeout 90s"))?;
     let cells = settled_cells(&client, &cluster).await?;
     ensure!(cells.len() == 3 && !cells.contains(&dead), "{cells:?}");
     drop(paused);
@@ -221,7 +221,7 @@ async fn recover_quorum_on_a_running_cell(
     );
 
     for cell in lost {
-        fleet.cli(&format!("cell replace cell-{cell} --wait=false"))?;
+        fleet.cli(&format!("cell replace cell-{cell} --yes --wait=false"))?;
     }
     let preview = fleet.cli("fleet recover-quorum --dry-run")?;
     ensure!(preview.contains("2 of 3") && preview.contains(&format!("cell-{}", cells[2])), "{preview}");
@@ -297,7 +297,7 @@ async fn deleting_a_cluster_on_a_lost_cell_lists_leftovers_in_the_receipt() -> R
     fleet.cli("cluster delete blue --org acme --purge --yes --wait=false")?;
     ensure!(backup_dir.exists(), "deletion must wait for a cell that is only unreachable");
 
-    fleet.cli(&format!("cell replace cell-{cell} --timeout 90s"))?;
+    fleet.cli(&format!("cell replace cell-{cell} --yes --timeout 90s"))?;
     let receipts = || fleet.cli("cluster receipt list --org acme -o json");
     fleet.with_diagnostics(
         WAIT.until_true("there is a receipt", async || Ok(receipts()?.contains("blue"))).await,

@@ -151,7 +151,7 @@ async fn return_after_recovery(fleet: &mut TestFleet) -> Result<()> {
     })
     .await?;
     for cell in [1, 2] {
-        fleet.cli(&format!("cell replace cell-{cell} --wait=false"))?;
+        fleet.cli(&format!("cell replace cell-{cell} --yes --wait=false"))?;
     }
     ensure!(fleet.cli("fleet recover-quorum --yes")?.contains("recovered 1 cluster"));
     fleet.kill()?;

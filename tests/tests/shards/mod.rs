@@ -193,7 +193,7 @@ async fn compromised_shard_is_abandoned(fleet: &ShardedFleet, cluster: &TestClus
     cells.iter().try_for_each(|cell| fleet.kill(cell))?;
     fleet.bucket.run(&["destroy", "public", PUBLIC_PREFIX])?;
     for cell in cells {
-        WAIT.until_ok("a lost cell", async || fleet.run(&format!("cell replace {cell} --wait=false")))
+        WAIT.until_ok("a lost cell", async || fleet.run(&format!("cell replace {cell} --yes --wait=false")))
             .await?;
         WAIT.until_ok("a removed cell", async || fleet.run(&format!("cell remove {cell}"))).await?;
     }

@@ -4,7 +4,7 @@ use base_ids::Slug;
 use fleet_model::accounts::{
     AccountSecurity, ConfirmPasswordReset, ConfirmSignUp, ConfirmationCode, CreateEmailLink,
     CreateOperatorAccount, CreateTotp, DisableTotp, EmailLinkReceipt, OperatorAccount, SessionSummary,
-    TotpKey, TotpRecoveryCodes,
+    StaffRole, TotpKey, TotpRecoveryCodes,
 };
 use fleet_model::sign_up::{PendingSignUp, SignUpDecision};
 use fleet_model::sso::{CliCredential, CreateTokenExchange, RedeemCliCode};
@@ -90,8 +90,8 @@ impl ManagerClient {
     pub async fn operators(&self) -> Result<Vec<OperatorAccount>> {
         self.all_pages("/api/v1/fleet/operators").await
     }
-    pub async fn create_operator(&self, name: EmailAddress) -> Result<OperatorAccount> {
-        self.post("/api/v1/fleet/operators", Some(&CreateOperatorAccount { name })).await
+    pub async fn create_operator(&self, name: EmailAddress, role: StaffRole) -> Result<OperatorAccount> {
+        self.post("/api/v1/fleet/operators", Some(&CreateOperatorAccount { name, role })).await
     }
     pub async fn delete_operator(&self, name: &EmailAddress) -> Result<()> {
         self.delete(&format!("/api/v1/fleet/operators/{}", encode_segment(name.as_str()))).await

@@ -25,6 +25,7 @@ mod lifecycle;
 mod maintenance;
 mod recovery;
 mod replication;
+mod search;
 mod store;
 pub mod upgrade;
 mod wait;

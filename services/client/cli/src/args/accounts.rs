@@ -113,21 +113,27 @@ pub enum SessionCommand {
 
 #[derive(Debug, Subcommand)]
 pub enum OperatorCommand {
-    /// Invite an operator by email, or print the invitation code if the fleet has no mail server
-    #[command(after_help = examples(&["roadstead fleet operator create olga@example.com"]))]
+    /// Invite an operator or a support engineer by email, or print the invitation code if the fleet has no mail server
+    #[command(after_help = examples(&[
+        "roadstead fleet operator create olga@example.com",
+        "roadstead fleet operator create sam@example.com --role support",
+    ]))]
     Create {
         /// The person's email address
         email: EmailAddress,
+        /// `operator` has full access. `support` reads the state of organizations, clusters and cells
+        #[arg(long, default_value = "operator")]
+        role: fleet_model::accounts::StaffRole,
         #[command(flatten)]
         output_args: OutputArgs,
     },
-    /// List operators, including invited ones
+    /// List operators and support engineers, including invited ones
     #[command(after_help = examples(&["roadstead fleet operator list"]))]
     List(OutputArgs),
-    /// Withdraw the operator role, and end the person's sessions, API tokens and kubeconfigs
+    /// Withdraw the operator or support role, and end the person's sessions, API tokens and kubeconfigs
     #[command(after_help = examples(&["roadstead fleet operator delete olga@example.com"]))]
     Delete {
-        /// The operator's email address
+        /// The person's email address
         email: EmailAddress,
     },
 }

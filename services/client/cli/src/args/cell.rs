@@ -71,10 +71,14 @@ pub enum CellCommand {
         zone: Option<String>,
     },
     /// Mark a dead cell as lost, and rebuild its replicas on other cells from their peers
+    ///
+    /// If the cell still works, the command asks first. Use `roadstead cell drain` for such a cell.
     #[command(after_help = examples(&["roadstead cell replace cell-2"]))]
     Replace {
         /// Cell name, from `roadstead cell list`
         cell: Slug,
+        #[command(flatten)]
+        confirm: super::ConfirmArgs,
         #[command(flatten)]
         wait: WaitArgs,
     },

@@ -21,7 +21,27 @@ pub enum FleetCommand {
     Recovery(super::FleetRecoveryCommand),
     #[command(flatten)]
     DataSafety(super::safeguards::DataSafetyCommand),
-    /// Create, suspend, move and delete organizations
+    /// Find organizations, users, clusters and cells by name, ID or email address
+    #[command(after_help = examples(&["roadstead fleet search ann@example.com", "roadstead fleet search acme/prod"]))]
+    Search {
+        /// An ID, or a part of a name or an email address. ORGANIZATION/NAME finds the clusters of one organization
+        text: String,
+        #[command(flatten)]
+        output_args: super::OutputArgs,
+    },
+    /// List the clusters of all organizations with their states
+    #[command(after_help = examples(&["roadstead fleet clusters", "roadstead fleet clusters --cell cell-2"]))]
+    Clusters {
+        /// Only those with a replica on this cell
+        #[arg(long, value_name = "NAME", conflicts_with = "org")]
+        cell: Option<base_ids::Slug>,
+        /// Only those of this organization
+        #[arg(long, value_name = "NAME")]
+        org: Option<base_ids::Slug>,
+        #[command(flatten)]
+        output_args: super::OutputArgs,
+    },
+    /// Show, create, suspend, move and delete organizations
     #[command(subcommand)]
     Org(super::FleetOrgCommand),
     /// Place, limit and rebuild a tenant's cluster

@@ -24,7 +24,7 @@ pub enum FleetMemberCommand {
     },
     /// Remove a member from the fleet for good, and refuse its certificate
     ///
-    /// Drain a cell first, and stop a manager first.
+    /// Drain a cell first, and stop a manager first. For a gateway or a provider that is online, the command asks.
     #[command(after_help = examples(&["roadstead fleet remove gateway gateway-2"]))]
     Remove {
         /// Role of the member
@@ -32,6 +32,8 @@ pub enum FleetMemberCommand {
         role: FleetRole,
         /// Name of the member, from `roadstead fleet members`
         name: Slug,
+        #[command(flatten)]
+        confirm_args: super::ConfirmArgs,
     },
     /// Choose the disk that a member serves from, after an old or cloned one was refused
     ///

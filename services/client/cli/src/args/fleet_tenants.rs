@@ -6,10 +6,21 @@ use base_ids::Slug;
 use clap::Subcommand;
 use fleet_model::ClusterRef;
 
-use super::{ClusterOperand, Destroys, OrgArgs, OutputArgs, WaitArgs, examples, parse_duration};
+use super::{ClusterOperand, ConfirmArgs, Destroys, OrgArgs, OutputArgs, WaitArgs, examples, parse_duration};
 
 #[derive(Debug, Subcommand)]
 pub enum FleetOrgCommand {
+    /// List all organizations with their plans, and mark the suspended ones
+    #[command(after_help = examples(&["roadstead fleet org list"]))]
+    List(OutputArgs),
+    /// Show an organization's plan, the states of its clusters, and its members
+    #[command(after_help = examples(&["roadstead fleet org get acme"]))]
+    Get {
+        /// Name of the organization
+        name: Slug,
+        #[command(flatten)]
+        output_args: OutputArgs,
+    },
     /// Create an organization
     #[command(after_help = examples(&["roadstead fleet org create acme"]))]
     Create {
@@ -50,6 +61,8 @@ pub enum FleetOrgCommand {
     Delete {
         /// Name of the organization
         name: Slug,
+        #[command(flatten)]
+        confirm_args: ConfirmArgs,
     },
     /// Give an organization another plan
     #[command(after_help = examples(&["roadstead fleet org update acme --plan team"]))]
@@ -63,6 +76,8 @@ pub enum FleetOrgCommand {
         output_args: OutputArgs,
     },
     /// Hibernate an organization's clusters, and let it only read and delete
+    ///
+    /// The command first shows how many clusters stop, and asks. The members with the admin or billing role get an email.
     #[command(after_help = examples(&["roadstead fleet org suspend acme --reason unpaid"]))]
     Suspend {
         /// Name of the organization
@@ -70,6 +85,8 @@ pub enum FleetOrgCommand {
         /// Reason that its members and clients see
         #[arg(long, value_name = "TEXT")]
         reason: Option<String>,
+        #[command(flatten)]
+        confirm_args: ConfirmArgs,
     },
     /// End the suspension of an organization
     #[command(after_help = examples(&["roadstead fleet org resume acme"]))]
@@ -169,7 +186,7 @@ pub enum FleetClusterCommand {
 
 #[derive(Debug, Subcommand)]
 pub enum FleetGrantCommand {
-    /// Allow yourself to enter a tenant's cluster or organization for a limited time
+    /// Allow yourself or a support engineer to enter a tenant's cluster or organization for a limited time
     ///
     /// `roadstead org grant` lists and revokes grants.
     #[command(after_help = examples(&["roadstead fleet grant create --cluster prod --org acme --reason ticket-1234"]))]
@@ -177,6 +194,9 @@ pub enum FleetGrantCommand {
         /// Cluster name or ID. Default: all clusters, and the organization's members, tokens and single sign-on
         #[arg(long, short)]
         cluster: Option<ClusterRef>,
+        /// Give read-only access to this person with the support role, instead of yourself
+        #[arg(long, value_name = "EMAIL")]
+        grantee: Option<fleet_model::EmailAddress>,
         /// Why you need access. The organization's members see this
         #[arg(long)]
         reason: String,

@@ -57,7 +57,7 @@ const SECTIONS: &[(&str, &[Section])] = &[
             ("Tenants", &["search", "org", "clusters", "cluster", "grant", "sign-up", "recover-account"]),
             (
                 "What tenants are offered",
-                &["plan", "prices", "charges", "addon", "cloud-provider", "cloud-orphans"],
+                &["plan", "prices", "charges", "branding", "sso", "addon", "cloud-provider", "cloud-orphans"],
             ),
             (
                 "Members and operators",

@@ -34,7 +34,7 @@ const GRANT_COLUMNS: TableColumns<OperatorGrant> = TableColumns {
         vec![
             grant.id.clone(),
             grant.cluster.clone().unwrap_or_else(|| "(all)".to_owned()),
-            grant.operator.clone(),
+            format!("{}{}", grant.operator, if grant.read_only { " (read-only)" } else { "" }),
             state,
             age(grant.created_at),
             grant.reason.clone(),
@@ -148,9 +148,10 @@ pub(super) async fn grants(fleet: &FleetSession, command: GrantCommand) -> Resul
 }
 
 pub(super) async fn create_grant(fleet: &FleetSession, command: FleetGrantCommand) -> Result<()> {
-    let FleetGrantCommand::Create { cluster, reason, expires_in, org_args, output_args } = command;
+    let FleetGrantCommand::Create { cluster, grantee, reason, expires_in, org_args, output_args } = command;
     let cluster = cluster.as_ref().map(ToString::to_string);
-    let request = CreateOperatorGrant { cluster, reason, expires_in_seconds: expires_in.map(whole_seconds) };
+    let request =
+        CreateOperatorGrant { cluster, grantee, reason, expires_in_seconds: expires_in.map(whole_seconds) };
     let grant = fleet.client.create_grant(&fleet.org(&org_args).await?, &request).await?;
 
     let state = if grant.pending { "needs an admin's approval, and ends" } else { "is in force, and ends" };

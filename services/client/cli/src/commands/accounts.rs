@@ -57,10 +57,11 @@ const SESSION_COLUMNS: TableColumns<SessionSummary> = TableColumns {
 };
 
 const OPERATOR_COLUMNS: TableColumns<OperatorAccount> = TableColumns {
-    names: &["EMAIL", "STATE"],
+    names: &["EMAIL", "ROLE", "STATE"],
     optional: &[],
     row: |account| {
-        vec![account.name.to_string(), if account.invited { "invited" } else { "active" }.to_owned()]
+        let state = if account.invited { "invited" } else { "active" };
+        vec![account.name.to_string(), account.role.as_str().to_owned(), state.to_owned()]
     },
 };
 
@@ -168,8 +169,8 @@ async fn totp(client: &ManagerClient, command: TotpCommand) -> Result<()> {
 pub(super) async fn operator(connection: &ConnectionArgs, command: OperatorCommand) -> Result<()> {
     let client = connect(connection)?.client;
     match command {
-        OperatorCommand::Create { email, output_args } => {
-            let invited = client.create_operator(email.clone()).await?;
+        OperatorCommand::Create { email, role, output_args } => {
+            let invited = client.create_operator(email.clone(), role).await?;
             if !output_args.output.is_table() {
                 return print_one(output_args.output, &invited, &OPERATOR_COLUMNS);
             }
@@ -180,7 +181,7 @@ pub(super) async fn operator(connection: &ConnectionArgs, command: OperatorComma
         }
         OperatorCommand::Delete { email } => {
             client.delete_operator(&email).await?;
-            Ok(print_line(&format!("{email} is no longer an operator."))?)
+            Ok(print_line(&format!("{email} no longer has a staff role."))?)
         }
     }
 }

@@ -8,9 +8,10 @@ use fleet_model::CellInfo;
 use fleet_model::fleet::FleetRole;
 use fleet_model::replication::CellState;
 
-use super::confirm::counted;
+use super::confirm::{confirm, counted};
 use super::{connect, needs_server};
-use crate::args::{CellArgs, CellCommand, ConnectionArgs, WaitArgs};
+use crate::args::{CellArgs, CellCommand, ConfirmArgs, ConnectionArgs, WaitArgs};
+use crate::exit::CliError;
 use crate::output::{TableColumns, format_bytes, print_line, print_list, print_stderr, sanitize};
 
 /// Interval between checks of the replicas that remain on a cell.
@@ -73,7 +74,10 @@ pub async fn cell(args: CellArgs) -> Result<()> {
             let client = connect(connection)?.client;
             super::zones::drain(&client, &zone.unwrap_or_default(), &confirm, leaders, &wait).await
         }
-        CellCommand::Replace { cell, wait } => {
+        CellCommand::Replace { cell, confirm, wait } => {
+            if !review_replacement(connection, &cell, &confirm).await? {
+                return Ok(());
+            }
             evacuate(connection, &cell, CellState::Lost, false, &wait).await
         }
         CellCommand::Resume { cell: None, zone } => {
@@ -91,6 +95,26 @@ pub async fn cell(args: CellArgs) -> Result<()> {
         | CellCommand::Inspect(_)
         | CellCommand::Recover { .. } => Err(needs_server()),
     }
+}
+
+/// Says what marking the cell as lost does, and asks if the cell still works. Returns false for a dry run.
+async fn review_replacement(connection: &ConnectionArgs, name: &Slug, args: &ConfirmArgs) -> Result<bool> {
+    let cell = connect(connection)?.client.cells().await?.into_iter().find(|cell| cell.name == *name);
+    let missing =
+        || CliError::NotFound(format!("there is no such cell; `roadstead cell list` does not have {name}"));
+    let cell = cell.ok_or_else(missing)?;
+
+    print_stderr(&format!(
+        "This marks cell {name} as lost, with {} and {}.",
+        counted(cell.clusters, "replica"),
+        counted(cell.leaders, "leader")
+    ));
+    if !cell.reachable || cell.disk_stalled || cell.state == CellState::Lost {
+        return Ok(!args.dry_run);
+    }
+
+    print_stderr(&format!("The cell still works. `roadstead cell drain {name}` moves its replicas safely."));
+    confirm(args, &format!("mark the working cell {name} as lost"))
 }
 
 async fn evacuate(

@@ -20,6 +20,13 @@ pub(super) async fn run(
         FleetCommand::Shards(output_args) => {
             super::shards::list(&connect(connection)?.client, output_args.output).await
         }
+        FleetCommand::Search { text, output_args } => {
+            super::search::search(&connect(connection)?.client, &text, output_args.output).await
+        }
+        FleetCommand::Clusters { cell, org, output_args } => {
+            let client = connect(connection)?.client;
+            super::search::clusters(&client, org.as_ref(), cell.as_ref(), output_args.output).await
+        }
         FleetCommand::Org(verb) => super::fleet_tenants::org(&connect(connection)?.client, verb).await,
         FleetCommand::Cluster(verb) => super::fleet_tenants::cluster(&connect(connection)?, verb).await,
         FleetCommand::Grant(verb) => super::access::create_grant(&connect(connection)?, verb).await,

@@ -9,8 +9,9 @@ use client_rest::ManagerClient;
 use fleet_model::enrollment::{CreateEnrollmentToken, EnrollmentTokenInfo, FleetCa, RotationPhase};
 use fleet_model::fleet::{FleetMember, FleetRole};
 
+use super::confirm::{confirm, counted};
 use super::connect;
-use crate::args::{ConnectionArgs, EnrollmentTokenCommand, FleetMemberCommand, RotateCaArgs};
+use crate::args::{ConfirmArgs, ConnectionArgs, EnrollmentTokenCommand, FleetMemberCommand, RotateCaArgs};
 use crate::output::{TableColumns, print_document, print_line, print_list, print_stderr, sanitize};
 
 /// The zone of a gateway or cloud provider whose token names none.
@@ -78,7 +79,12 @@ pub(super) async fn run(connection: &ConnectionArgs, verb: FleetMemberCommand) -
         FleetMemberCommand::Members { output_args } => {
             print_list(output_args.output, &client.fleet_members().await?, &MEMBER_COLUMNS)
         }
-        FleetMemberCommand::Remove { role, name } => remove(&client, role, &name).await,
+        FleetMemberCommand::Remove { role, name, confirm_args } => {
+            if !review_removal(&client, role, &name, &confirm_args).await? {
+                return Ok(());
+            }
+            remove(&client, role, &name).await
+        }
         FleetMemberCommand::ChooseDisk { role, name, disk } => {
             client.choose_member_disk(member_id(&client, role, &name).await?, &disk).await?;
             Ok(print_line(&format!("Chose disk {disk} for {role} {name}. Its other disks are refused."))?)
@@ -121,6 +127,32 @@ async fn token(client: &ManagerClient, verb: EnrollmentTokenCommand) -> Result<(
 pub(super) async fn remove(client: &ManagerClient, role: FleetRole, name: &Slug) -> Result<()> {
     client.remove_fleet_member(member_id(client, role, name).await?).await?;
     Ok(print_line(&format!("Removed {role} {name}."))?)
+}
+
+/// Asks before a gateway or a provider is removed while it serves. The manager itself refuses to remove a cell with
+/// replicas, or a manager that is online. Returns false for a dry run.
+async fn review_removal(
+    client: &ManagerClient,
+    role: FleetRole,
+    name: &Slug,
+    args: &ConfirmArgs,
+) -> Result<bool> {
+    let mut online = client.fleet_members().await?;
+    online.retain(|member| member.role == role && member.online);
+    let is_serving = matches!(role, FleetRole::Gateway | FleetRole::Provider)
+        && online.iter().any(|member| member.name == *name);
+    if !is_serving {
+        if args.dry_run {
+            print_stderr(&format!("This would remove {role} {name} for good. Nothing was changed."));
+        }
+        return Ok(!args.dry_run);
+    }
+
+    print_stderr(&format!(
+        "The {role} {name} is online. It stops for good, which leaves {} online.",
+        counted(online.len() - 1, &role.to_string())
+    ));
+    confirm(args, &format!("remove {role} {name}"))
 }
 
 async fn member_id(client: &ManagerClient, role: FleetRole, name: &Slug) -> Result<FleetMemberId> {

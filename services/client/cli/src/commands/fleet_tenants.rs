@@ -6,12 +6,17 @@ use fleet_model::replication::MoveReplica;
 use fleet_model::store::UpdateStorage;
 use serde_json::json;
 
-use super::{FleetSession, retained_volumes, shards, wait};
+use super::confirm::{confirm, counted, print_impact};
+use super::{FleetSession, retained_volumes, search, shards, wait};
 use crate::args::{FleetClusterCommand, FleetOrgCommand, OutputFormat};
-use crate::output::{format_bytes, print_result, print_text};
+use crate::output::{format_bytes, print_result, print_stderr, print_text, sanitize};
 
 pub(super) async fn org(client: &ManagerClient, command: FleetOrgCommand) -> Result<()> {
     match command {
+        FleetOrgCommand::List(output_args) => search::organizations(client, output_args.output).await,
+        FleetOrgCommand::Get { name, output_args } => {
+            search::organization(client, &name, output_args.output).await
+        }
         FleetOrgCommand::Create { name, output_args } => {
             let created = client.create_organization(&name).await?;
             print_result(output_args.output, &created, &format!("Created organization {name}."))
@@ -24,7 +29,16 @@ pub(super) async fn org(client: &ManagerClient, command: FleetOrgCommand) -> Res
                 &format!("Organization {name} has the plan {plan}."),
             )
         }
-        FleetOrgCommand::Suspend { name, reason } => {
+        FleetOrgCommand::Suspend { name, reason, confirm_args } => {
+            let impact = client.preview_suspension(&name).await?;
+            if confirm_args.dry_run {
+                return print_impact(OutputFormat::Table, &impact);
+            }
+            impact.messages.iter().for_each(|message| print_stderr(&sanitize(message)));
+            if impact.needs_confirmation {
+                confirm(&confirm_args, &format!("suspend organization {name}"))?;
+            }
+
             let patch = json!({"suspended": true, "suspension_reason": reason});
             client.update_subscription(&name, &patch).await?;
             print_text(&format!("Organization {name} is suspended."))
@@ -46,7 +60,15 @@ pub(super) async fn org(client: &ManagerClient, command: FleetOrgCommand) -> Res
         FleetOrgCommand::NotifyRetainedVolumes { name, output_args } => {
             retained_volumes::notify(client, &name, output_args.output).await
         }
-        FleetOrgCommand::Delete { name } => {
+        FleetOrgCommand::Delete { name, confirm_args } => {
+            print_stderr(&format!(
+                "This erases organization {name} with {}, its API tokens, its usage and its audit log. It cannot be undone.",
+                counted(client.members(&name).await?.len(), "member")
+            ));
+            if !confirm(&confirm_args, &format!("erase organization {name}"))? {
+                return Ok(());
+            }
+
             client.delete_organization(&name).await?;
             print_text(&format!("Deleted organization {name}."))
         }

@@ -150,6 +150,7 @@ async fn store(args: &LoginArgs, ca_pem: String, token: String, expires_at: Opti
     let previous = super::contexts::load(Some(&super::contexts::name_of(&saved))).ok().flatten();
     let is_member = |cluster: &DefaultCluster| {
         identity.operator
+            || identity.support
             || identity.memberships.iter().any(|member| member.organization == cluster.organization)
     };
     saved.cluster =
@@ -195,6 +196,9 @@ pub async fn whoami(connection: &ConnectionArgs, output_args: &OutputArgs) -> Re
     print_line(&format!("You are {} at {}.", display_name(&identity), fleet.client.server()))?;
     if identity.operator {
         return Ok(print_line("You are an operator of this fleet.")?);
+    }
+    if identity.support {
+        return Ok(print_line("You have the read-only support role in this fleet.")?);
     }
     let columns = TableColumns {
         names: &["ORGANIZATION", "ROLE"],

@@ -17,7 +17,7 @@ const ORGANIZATION_COLUMNS: TableColumns<fleet_model::Organization> = TableColum
     row: |org| vec![org.name.to_string(), age(org.created_at)],
 };
 
-const MEMBER_COLUMNS: TableColumns<fleet_model::Member> = TableColumns {
+pub(super) const MEMBER_COLUMNS: TableColumns<fleet_model::Member> = TableColumns {
     names: &["EMAIL", "NAME", "ROLE", "STATE", "SECOND FACTOR", "AGE"],
     optional: &["AGE", "NAME"],
     row: |member| {
