@@ -96,8 +96,15 @@ async fn require_caller_meets(
 pub async fn admit_recovery(state: &CoreState, user: UserId) -> Result<(), ApiError> {
     let memberships = state.db.policy_memberships(user).await?;
     let is_guarded = memberships.iter().any(|membership| membership.policy.require_grant_approval);
-    // An operator's own memberships have no effect.
-    if is_guarded && state.mail.reveals_codes(true) && !state.db.is_operator(user).await? {
+    // An operator's own memberships have no effect. But a linked account gets that role without its holder's consent.
+    let is_linked = state
+        .db
+        .user(user)
+        .await?
+        .and_then(|row| row.password_hash)
+        .is_some_and(|hash| manager_db::is_link(&hash));
+    let is_exempt = !is_linked && state.db.is_operator(user).await?;
+    if is_guarded && state.mail.reveals_codes(true) && !is_exempt {
         return Err(ApiError::Forbidden(
             "this account belongs to an organization that approves operators' access, so it can be recovered only in \
              a fleet with a mail server",

@@ -161,10 +161,24 @@ async fn an_address_alone_opens_no_account(harness: &Harness) {
     };
     confirm(reset).await.expect_status(404);
 
-    // An operator's recovery removes the link.
+    // Making Ann an operator must not let the operator recover an account that approves its grants.
+    let admin = harness.member("red", "boss@red.example", "admin").await;
+    let require_approval = |is_required: bool| {
+        let policy = Some(json!({"require_grant_approval": is_required}));
+        harness.send(&admin, "PATCH", "/api/v1/organizations/red/security-policy", policy)
+    };
+    require_approval(true).await.expect_status(200);
+    sign_in(harness, &issuer, json!({"groups": ["sre"]})).await;
+    let recovery = Some(json!({"email": ANN}));
+    let token = harness.operator_token().await;
+    harness.send(&token, "POST", "/api/v1/fleet/account-recoveries", recovery).await.expect_status(403);
+    require_approval(false).await.expect_status(200);
+
+    // An operator's recovery removes the link, and the staff role that came with it.
     let recovery =
         accounts::create_link(state, LinkPurpose::Recovery, &email, operator.as_ref()).await.unwrap();
-    confirm(recovery).await.expect_status(201);
+    let recovered = Bearer(confirm(recovery).await.expect_status(201).text("secret"));
+    assert_eq!(role_of(harness, &recovered).await, "customer");
     try_sign_in(harness, &issuer, json!({})).await.expect_status(403);
 }
 
