@@ -84,7 +84,7 @@ async fn a_dry_run_is_refused_like_its_change(harness: &Harness) {
         let body = change.get("patch").or(change.get("entry")).cloned();
         let body = body.or_else(|| Some(json!({"version": change.get("version")?})));
         let real = harness.send(caller, method, &format!("{DEMO}{path}"), body).await.expect_status(expected);
-        assert_eq!(dry_run(harness, caller, change).await.body, real.body, "{line}");
+        assert_eq!(dry_run(harness, caller, change).await.problem(), real.problem(), "{line}");
     }
 
     // No cell responds, so the numbers of machines come from the last report. Nothing is stored.

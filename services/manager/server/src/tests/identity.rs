@@ -93,7 +93,7 @@ async fn wrong_password_and_unknown_user_get_same_response(harness: &Harness) {
             .await
             .expect_status(401);
         assert!(response.header("set-cookie").is_none());
-        responses.push(response.body);
+        responses.push(response.problem());
     }
 
     assert!(responses.windows(2).all(|pair| pair[0] == pair[1]), "{responses:?}");

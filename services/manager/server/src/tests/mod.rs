@@ -107,6 +107,11 @@ impl TestResponse {
     pub(crate) fn text(&self, field: &str) -> String {
         self.body[field].as_str().unwrap_or_else(|| panic!("no {field} in {self:?}")).to_owned()
     }
+    /// Returns an error's body without its request ID, so that two errors can be compared.
+    pub(crate) fn problem(mut self) -> Value {
+        self.body["request_id"].take().as_str().expect("every error has a request ID");
+        self.body
+    }
     pub(crate) fn header(&self, name: &str) -> Option<&str> {
         self.headers.get(name).and_then(|value| value.to_str().ok())
     }

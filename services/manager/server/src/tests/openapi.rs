@@ -8,11 +8,12 @@ use manager_http::rest::routes::{self, RequiredAccess};
 use serde_json::Value;
 
 /// Routes that are not part of the documented API.
-const NOT_DESCRIBED: [&str; 6] = [
+const NOT_DESCRIBED: [&str; 7] = [
     "/openapi.json",
     "/healthz",
     "/readyz",
     "/metrics",
+    "/api/v1/session/link",
     "/api/v1/sso/{organization}/start",
     "/api/v1/sso/{organization}/callback",
 ];
