@@ -115,9 +115,13 @@ fn only_the_listed_commands_use_the_default_cluster() {
 }
 
 #[test]
-fn a_cluster_is_an_argument_only_in_cluster_verb_name() {
+fn a_cluster_is_an_argument_only_below_cluster() {
     for (name, command) in commands() {
-        let is_cluster_verb = name.rsplit(' ').nth(1) == Some("cluster");
+        // A command of a subgroup may have an argument of its own, such as a join token's ID.
+        let has_other_operand =
+            command.get_positionals().any(|argument| !argument.get_id().as_str().contains("cluster"));
+        let is_cluster_verb =
+            name.rsplit(' ').nth(1) == Some("cluster") || (name.contains(" cluster ") && !has_other_operand);
         let has_option = command.get_arguments().any(is_cluster_option);
         assert_eq!(has_cluster_operand(&command), is_cluster_verb && has_option, "`{name}`");
     }
