@@ -16,7 +16,7 @@ use fleet_model::billing::{MeteredResource, meters};
 use super::clusters::IdRow;
 use super::organization_members::lock_organization;
 use super::retained_volumes::{self, usage_resource};
-use super::{DbError, DbRow, DbTransaction, FromDbRow, ManagerDb, SqlStatement, from_row, sql, to_json};
+use super::{DbError, DbRow, DbTransaction, FromDbRow, ManagerDb, SqlStatement, sql, to_json};
 
 /// A cluster's use of one resource from some time on. It replaces the previous level of that resource.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -69,6 +69,9 @@ fn to_mib(bytes: u64) -> u32 {
 }
 
 /// A row of `usage_intervals`.
+///
+/// A control plane's size is stored as its machine type, such as `3 replicas`. A new column would break the prepared
+/// `SELECT *` of running managers of release 0.1.0, which only show this text.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UsageInterval {
     pub cluster: ClusterId,
@@ -83,17 +86,29 @@ pub struct UsageInterval {
     pub end: Option<Timestamp>,
 }
 
-from_row!(UsageInterval {
-    cluster: "cluster_id",
-    cluster_name,
-    resource,
-    meter,
-    machine_type,
-    replicas,
-    amount,
-    start: "start_ms",
-    end: "end_ms",
-});
+impl FromDbRow for UsageInterval {
+    fn read(row: &DbRow) -> Result<UsageInterval, sqlx::Error> {
+        let resource: String = row.get("resource")?;
+        let mut machine_type: String = row.get("machine_type")?;
+        let mut replicas = 1;
+        if resource == "control_plane" {
+            let size = std::mem::take(&mut machine_type);
+            replicas = size.strip_suffix(" replicas").and_then(|count| count.parse().ok()).unwrap_or(1);
+        }
+
+        Ok(UsageInterval {
+            cluster: row.get("cluster_id")?,
+            cluster_name: row.get("cluster_name")?,
+            resource,
+            meter: row.get("meter")?,
+            machine_type,
+            replicas,
+            amount: row.get("amount")?,
+            start: row.get("start_ms")?,
+            end: row.get("end_ms")?,
+        })
+    }
+}
 
 struct LifetimeRow {
     created_at: Timestamp,
@@ -120,11 +135,12 @@ async fn read_lifetime(tx: &mut DbTransaction, cluster: ClusterId) -> Result<Opt
 /// Opens an interval for the control plane unless one is open. A cluster's first interval starts at its creation.
 pub(crate) fn start_metering(cluster: ClusterId, now: Timestamp) -> SqlStatement {
     let insert = sql("INSERT INTO usage_intervals
-             (cluster_id, resource, start_ms, organization_id, cluster_name, meter, machine_type, amount, replicas)
+             (cluster_id, resource, start_ms, organization_id, cluster_name, meter, machine_type, amount)
          SELECT id, 'control_plane',
              CASE WHEN EXISTS (SELECT 1 FROM usage_intervals WHERE cluster_id = $1 AND resource = 'control_plane')
                  THEN $2 ELSE created_ms END,
-             organization_id, COALESCE(deleted_name, name), $3, '', 1, replicas
+             organization_id, COALESCE(deleted_name, name), $3,
+             CASE WHEN replicas > 1 THEN CAST(replicas AS TEXT) || ' replicas' ELSE '' END, 1
          FROM clusters WHERE id = $1 AND NOT EXISTS
              (SELECT 1 FROM usage_intervals WHERE cluster_id = $1 AND resource = 'control_plane' AND end_ms IS NULL)
          ON CONFLICT DO NOTHING");
@@ -148,9 +164,10 @@ pub(crate) async fn set_level(
     tx.run(keyed(end)).await?;
     if level.amount > 0 {
         let insert = "INSERT INTO usage_intervals
-                 (cluster_id, resource, start_ms, organization_id, cluster_name, meter, machine_type, amount, replicas)
-             SELECT id, $2, $3, organization_id, COALESCE(deleted_name, name), $4, '', $5,
-                 CASE WHEN $2 = 'control_plane' THEN replicas ELSE 1 END
+                 (cluster_id, resource, start_ms, organization_id, cluster_name, meter, machine_type, amount)
+             SELECT id, $2, $3, organization_id, COALESCE(deleted_name, name), $4,
+                 CASE WHEN $2 = 'control_plane' AND replicas > 1 THEN CAST(replicas AS TEXT) || ' replicas' ELSE '' END,
+                 $5
              FROM clusters WHERE id = $1";
         tx.run(keyed(insert).bind(level.meter).bind(level.amount)).await?;
     }
