@@ -48,7 +48,12 @@ export type FieldSpec = Common &
   );
 
 /** Attributes of an input that make the browser check its text. */
-export type TextRules = { type?: "email" | "url" | "time" | "date"; pattern?: string; maxLength?: number; title?: string };
+export type TextRules = {
+  type?: "email" | "url" | "time" | "date";
+  pattern?: string;
+  maxLength?: number;
+  title?: string;
+};
 
 const isObject = (value: unknown): value is Json =>
   typeof value === "object" && value !== null && !Array.isArray(value);
