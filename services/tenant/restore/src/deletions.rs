@@ -36,6 +36,8 @@ struct TrackedObject {
     key: StoreKey,
     /// The object is deleted once all of these are.
     owners: Vec<Uuid>,
+    /// The write that gave the object these owners. Their deletion cannot have doomed it any earlier.
+    owners_since: DeletionStart,
     own_start: Option<DeletionStart>,
 }
 
@@ -66,7 +68,10 @@ impl DeletionTracker {
         }
 
         let own_start = header.deleting_since.map(|_| start);
-        self.objects.insert(header.uid, TrackedObject { key: key.clone(), owners, own_start });
+        let is_undeleted = own_start.is_none() && start != now;
+        let unchanged = self.objects.get(&header.uid).filter(|known| !is_undeleted && known.owners == owners);
+        let owners_since = unchanged.map_or(now, |known| known.owners_since);
+        self.objects.insert(header.uid, TrackedObject { key: key.clone(), owners, owners_since, own_start });
         self.uids.insert(key.clone(), header.uid);
         Some(header.uid)
     }
@@ -105,6 +110,7 @@ impl DeletionTracker {
         let owners: Option<Vec<DeletionStart>> =
             object.owners.iter().map(|owner| self.find_start(*owner, depth + 1, found)).collect();
         let by_owners = owners.and_then(|starts| starts.into_iter().max());
+        let by_owners = by_owners.map(|start| start.max(object.owners_since));
         let parents = parent_keys(&object.key).filter_map(|key| self.uids.get(&key).copied());
         let by_parents = parents.filter_map(|parent| self.find_start(parent, depth + 1, found)).min();
 
@@ -181,6 +187,40 @@ mod tests {
                 vec![("jobs a/one", live()), ("jobs a/two", live()), (THING, of_both)],
                 vec![("jobs a/one", gone()), ("jobs a/two", gone()), (THING, gone())],
                 at(2),
+            ),
+            (
+                "given to an owner that is being deleted",
+                vec![("jobs a/one", live()), (THING, live())],
+                vec![
+                    ("jobs a/one", deleting()),
+                    (THING, owned_by("jobs a/one")),
+                    (THING, owned_by("jobs a/one")),
+                    (THING, gone()),
+                ],
+                at(2),
+            ),
+            (
+                "given to an owner that does not exist",
+                vec![(THING, live())],
+                vec![(THING, owned_by("jobs a/one")), (THING, gone())],
+                at(1),
+            ),
+            (
+                "created after its owner's deletion",
+                vec![("jobs a/one", live())],
+                vec![("jobs a/one", gone()), (THING, owned_by("jobs a/one")), (THING, gone())],
+                at(2),
+            ),
+            (
+                "undeleted without its owner",
+                vec![("jobs a/one", live()), (THING, owned_by("jobs a/one"))],
+                vec![
+                    ("jobs a/one", gone()),
+                    (THING, gone()),
+                    (THING, owned_by("jobs a/one")),
+                    (THING, gone()),
+                ],
+                at(3),
             ),
             (
                 "owners in a cycle",
