@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use crate::access::{AccessEntries, AccessEntry, AccessPolicy};
+use crate::access::{AccessEntries, AccessEntry, AccessPolicy, VIEWERS_GROUP};
 
 /// The records are part of every assignment. Entries limit the number of named users, but a role has any number.
 const MAX_USERS_OF_ROLES: usize = 200;
@@ -21,6 +21,8 @@ pub struct AccessStarts(Vec<UserStarts>);
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct UserStarts {
     user: String,
+    /// The groups in which the user was last observed.
+    groups: Vec<String>,
     /// True if the access comes from the entries of a role.
     is_from_role: bool,
     starts: Vec<AccessStart>,
@@ -46,36 +48,40 @@ impl AccessStarts {
         record.map_or(&[], |record| &record.starts)
     }
 
-    /// Follows a change of the entries: ends the access that they no longer give, and begins that of the users whom
-    /// they name.
-    pub fn follow(&mut self, entries: &AccessEntries, now: Timestamp) {
-        let (of_roles, named): (Vec<&AccessEntry>, Vec<&AccessEntry>) =
-            entries.0.iter().partition(|entry| entry.group().is_some());
-
-        let shared_with_roles = highest_policies(&of_roles);
+    /// Follows a change of the entries: lowers or ends the access that they no longer give.
+    pub fn follow(&mut self, entries: &AccessEntries) {
         self.0.retain_mut(|record| {
-            if named.iter().any(|entry| entry.principal.eq_ignore_ascii_case(&record.user)) {
-                return true;
-            }
-            record.starts.retain(|start| {
-                shared_with_roles.get(&*start.namespace).is_some_and(|policy| policy.includes(start.policy))
-            });
-            record.is_from_role && !record.starts.is_empty()
-        });
+            let groups: Vec<&str> = record.groups.iter().map(String::as_str).collect();
+            let applying = entries.applying_to(&record.user, &groups);
+            let policies = highest_policies(&applying);
 
-        for entry in named {
-            self.observe(entries, &entry.principal, &[], now);
-        }
+            record.is_from_role = applying.iter().any(|entry| entry.group().is_some());
+            record.starts.retain_mut(|start| {
+                let Some(&policy) = policies.get(&*start.namespace) else { return false };
+                if start.policy.includes(policy) {
+                    start.policy = policy;
+                }
+                true
+            });
+            !record.starts.is_empty()
+        });
     }
 
-    /// Records the access that `entries` give now to `user`, who is in `groups`. Only this begins the access that
-    /// comes from a role, because the time at which a user got the role is unknown.
+    /// Deletes the records of a user, so that their access begins anew.
+    pub fn forget(&mut self, user: &str) {
+        self.0.retain(|record| !record.user.eq_ignore_ascii_case(user));
+    }
+
+    /// Records the access that `entries` give now to `user`, who is in `groups`. Only this begins or raises access,
+    /// because the effect of an entry depends on the user's role.
     pub fn observe(&mut self, entries: &AccessEntries, user: &str, groups: &[&str], now: Timestamp) {
         let applying = entries.applying_to(user, groups);
         let is_from_role = applying.iter().any(|entry| entry.group().is_some());
 
         let known = self.of(user);
         let to_start = |(namespace, policy): (&str, AccessPolicy)| {
+            let policy = if groups.contains(&VIEWERS_GROUP) { AccessPolicy::View } else { policy };
+
             // A higher policy may read more kinds, such as Secrets, so it begins anew.
             let earlier =
                 known.iter().find(|start| start.namespace == namespace && start.policy.includes(policy));
@@ -84,7 +90,8 @@ impl AccessStarts {
         };
         let starts = highest_policies(&applying).into_iter().map(to_start).collect();
 
-        let record = UserStarts { user: user.to_ascii_lowercase(), is_from_role, starts };
+        let groups = groups.iter().map(|&group| group.to_owned()).collect();
+        let record = UserStarts { user: user.to_ascii_lowercase(), groups, is_from_role, starts };
         match self.0.iter_mut().find(|known| known.user == record.user) {
             Some(known) => *known = record,
             None => self.0.push(record),
@@ -118,7 +125,7 @@ fn highest_policies<'a>(entries: &[&'a AccessEntry]) -> BTreeMap<&'a str, Access
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::access::{DEVELOPERS_GROUP, VIEWERS_GROUP};
+    use crate::access::{DEVELOPERS_GROUP, GUESTS_GROUP};
 
     /// Parses entries such as `ann@x edit shop,bank; role:viewer view`.
     fn entries(text: &str) -> AccessEntries {
@@ -154,26 +161,44 @@ mod tests {
             (7, "ann@x edit shop", "shop@7"),
             (8, "ann@x edit", "@8"),
         ] {
-            starts.follow(&entries(text), at(now));
+            starts.follow(&entries(text));
+            starts.observe(&entries(text), "Ann@x", &[GUESTS_GROUP], at(now));
             assert_eq!(describe(&starts, "ANN@x"), expected, "{text}");
         }
+    }
+
+    #[test]
+    fn a_record_has_only_the_policy_that_was_in_effect() {
+        let shared = entries("ann@x edit shop");
+        let mut starts = AccessStarts::default();
+        starts.observe(&shared, "ann@x", &[VIEWERS_GROUP], at(1));
+        starts.follow(&shared);
+        assert_eq!(starts.of("ann@x")[0].policy, AccessPolicy::View);
+
+        starts.observe(&shared, "ann@x", &[GUESTS_GROUP], at(2));
+        assert_eq!(describe(&starts, "ann@x"), "shop@2");
+
+        starts.follow(&entries("ann@x view shop"));
+        starts.observe(&shared, "ann@x", &[GUESTS_GROUP], at(3));
+        assert_eq!(describe(&starts, "ann@x"), "shop@3");
     }
 
     #[test]
     fn access_through_a_role_begins_when_the_user_is_first_seen() {
         let shared = entries("role:developer edit shop; role:viewer view");
         let mut starts = AccessStarts::default();
-        starts.follow(&shared, at(1));
+        starts.follow(&shared);
         assert!(starts.is_empty());
 
         for now in [2, 3] {
             starts.observe(&shared, "ann@x", &[DEVELOPERS_GROUP], at(now));
             starts.observe(&shared, "vera@x", &[VIEWERS_GROUP], at(now));
-            starts.follow(&shared, at(now));
+            starts.follow(&shared);
         }
         assert_eq!([describe(&starts, "ann@x"), describe(&starts, "vera@x")], ["shop@2", ""]);
 
-        starts.follow(&entries("role:developer view shop"), at(4));
+        // The entry of another role does not keep the record.
+        starts.follow(&entries("role:cluster-token edit shop"));
         assert!(starts.is_empty());
 
         for number in 0..=MAX_USERS_OF_ROLES {

@@ -326,6 +326,14 @@ async fn check_cluster(
         RequiredAccess::ClusterAdmin => (Role::Developer, ClusterNeed::Admin),
         _ => (Role::Developer, ClusterNeed::Data),
     };
+
+    // A guest must not learn the names of the organization's other clusters.
+    if context.role == Role::Guest {
+        let entries = cluster_access::entries(state, cluster.id).await?;
+        if entries.applying_to(&context.caller.name(), &[]).is_empty() {
+            return Err(ApiError::NotFound("cluster"));
+        }
+    }
     if !(context.role == Role::Guest && min_role == Role::Viewer) {
         require_role(context.role, min_role)?;
     }

@@ -5,12 +5,13 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
-use base_ids::ClusterId;
+use base_ids::{ClusterId, OrgId};
 use fleet_model::access::{AccessEntry, AccessPolicy, UpdateAccessEntry};
 use fleet_model::version::FORMAT_0_2;
 use fleet_model::{Cluster, ClusterState, Page, Role};
 use manager_core::CoreState;
 use manager_core::problem::{ApiError, FieldErrors};
+use manager_db::MAX_MEMBERS;
 use manager_identity::auth::Caller;
 use manager_identity::cluster_access::{entries, groups_of};
 use manager_lifecycle::{LifecycleState, settings};
@@ -132,6 +133,11 @@ pub(crate) async fn change_entries<T>(
     cluster: ClusterId,
     mut change: impl FnMut(&mut Vec<AccessEntry>) -> Result<T, ApiError>,
 ) -> Result<T, ApiError> {
+    // The access of everyone else begins with their next credential, because their role is unknown until then.
+    let row = state.db.cluster_row(cluster).await?.ok_or(ApiError::NotFound("cluster"))?;
+    let mut members = state.db.members(row.organization_id, "", MAX_MEMBERS).await?;
+    members.retain(|member| !member.invited && member.role != Role::Billing);
+
     settings::update_directives(state, cluster, |directives| {
         let entries = &mut directives.access_entries.0;
         let result = change(entries)?;
@@ -142,11 +148,40 @@ pub(crate) async fn change_entries<T>(
         }
 
         if records_starts(state) {
-            directives.access_starts.follow(&directives.access_entries, state.now());
+            let entries = &directives.access_entries;
+            directives.access_starts.follow(entries);
+            for member in &members {
+                let user = member.user.email.to_string();
+                if !entries.applying_to(&user, &[]).is_empty() {
+                    directives.access_starts.observe(
+                        entries,
+                        &user,
+                        &groups_of(member.role, false),
+                        state.now(),
+                    );
+                }
+            }
         }
         Ok(result)
     })
     .await
+}
+
+/// Makes a user's access begin anew in all clusters of an organization.
+pub(super) async fn forget_starts(state: &LifecycleState, organization: OrgId, user: &str) -> ApiResult<()> {
+    let rows = state.db.cluster_directives(organization, None).await?;
+    for row in rows.iter().filter(|row| !row.directives.access_starts.of(user).is_empty()) {
+        let forgotten = settings::update_directives(state, row.id, |directives| {
+            directives.access_starts.forget(user);
+            Ok(())
+        });
+        match forgotten.await {
+            // These errors mean that the cluster is being deleted or is gone.
+            Ok(()) | Err(ApiError::Conflict(_) | ApiError::NotFound(_)) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(())
 }
 
 /// A manager of 0.1.0 would keep the records of the entries that it deletes.
@@ -154,8 +189,8 @@ fn records_starts(state: &CoreState) -> bool {
     state.settings().format >= FORMAT_0_2
 }
 
-/// Records the start of the caller's access, unless it is known. That is so for the entries of roles, and for entries
-/// that were copied to a fork or created by an earlier version. Call it before issuing a credential.
+/// Records the start of the caller's access, unless it is known. It is unknown unless an entry named the caller
+/// while they were a member with their present role. Call it before issuing a credential.
 pub(super) async fn record_start(state: &LifecycleState, ctx: &ClusterContext) {
     if ctx.role >= Role::Admin || !records_starts(state) {
         return;

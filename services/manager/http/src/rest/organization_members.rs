@@ -14,9 +14,11 @@ use manager_db::{DbError, InviteOutcome, MAX_MEMBERS, MemberChangeOutcome, NewIn
 use manager_identity::accounts::{INVITATION_LIFETIME, send_invitation};
 use manager_identity::cluster_access::{admit_lasting_access, check_role_is_storable};
 use manager_identity::invitations::{conceal_account, find_member};
+use manager_lifecycle::LifecycleState;
 
 use super::ApiResult;
 use super::access::OrganizationContext;
+use super::access_entries::forget_starts;
 use super::body::JsonBody;
 use super::extract::{PageQuery, page};
 
@@ -99,7 +101,7 @@ pub(super) async fn create(
     responses((status = 200, body = Member),
         (status = 409, description = "The last admin cannot be demoted, nor the last one that the security policy needs.")))]
 pub(super) async fn update(
-    state: State<Arc<CoreState>>,
+    state: State<Arc<LifecycleState>>,
     ctx: OrganizationContext,
     Path((_organization, user)): Path<(String, String)>,
     JsonBody(request): JsonBody<UpdateMember>,
@@ -109,6 +111,9 @@ pub(super) async fn update(
     let user = before.user.id;
     if !before.role.includes(request.role) {
         admit_lasting_access(&state, &ctx.caller, &ctx.organization, None).await?;
+    }
+    if before.role != request.role {
+        forget_starts(&state, ctx.organization.id, &before.user.email.to_string()).await?;
     }
     to_result(state.db.set_role(ctx.organization.id, user, request.role, state.now()).await?)?;
     // A demotion revokes kubeconfigs, which must reach the clusters.

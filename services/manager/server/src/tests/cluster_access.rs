@@ -38,7 +38,7 @@ async fn a_guest_has_only_what_is_shared(harness: &Harness) {
 
     // Both clusters are open to all developers and viewers.
     assert_eq!(listed().await, json!([]));
-    harness.send(&guest, "POST", &format!("{SHOP}/token"), None).await.expect_status(403);
+    harness.send(&guest, "POST", &format!("{SHOP}/token"), None).await.expect_status(404);
 
     let entry = json!({"name": "eve", "principal": "eve@red.example", "policy": "admin"});
     harness.send(&admin, "POST", &format!("{SHOP}/access-entries"), Some(entry)).await.expect_status(202);
@@ -64,6 +64,21 @@ async fn a_guest_has_only_what_is_shared(harness: &Harness) {
     let row = state.db.cluster_row(id).await.unwrap().unwrap();
     let (_, assignment) = prepare_assignment(state, &row).await.unwrap();
     assert!(assignment.revocations.iter().any(|revocation| revocation.user == "eve@red.example"));
+    assert_eq!(row.directives.access_starts.of("eve@red.example"), []);
+
+    // An entry begins no history for someone who cannot use it yet, and only that of `view` for a viewer.
+    harness.member("red", "bill@red.example", "billing").await;
+    let invitation = json!({"email": "ivy@red.example", "role": "guest"});
+    harness.send(&admin, "POST", &format!("{RED}/members"), Some(invitation)).await.expect_status(201);
+    for name in ["bill", "ivy"] {
+        let user = format!("{name}@red.example");
+        let entry = json!({"name": name, "principal": user, "policy": "edit"});
+        harness.send(&admin, "POST", &format!("{SHOP}/access-entries"), Some(entry)).await.expect_status(202);
+
+        let starts = state.db.cluster_row(id).await.unwrap().unwrap().directives.access_starts;
+        assert_eq!(starts.of(&user), []);
+        assert_eq!(starts.of("eve@red.example")[0].policy, AccessPolicy::View);
+    }
 }
 
 async fn an_entry_limits_a_developer(harness: &Harness) {

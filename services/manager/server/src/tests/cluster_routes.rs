@@ -149,11 +149,11 @@ async fn no_route_reaches_a_cluster_without_an_entry(harness: &Harness) {
     let mut shown_to_admin = BTreeSet::new();
     for (method, route) in documented_routes() {
         let path = hidden.fill(&route);
-        for caller in [&developer, &viewer, &guest] {
+        for (caller, refusal) in [(&developer, 403), (&viewer, 403), (&guest, 404)] {
             let (status, body) = call(harness, caller, &method, &path).await;
             assert!(!hidden.appear_in(&body), "{method} {route}: {body}");
             if route.contains("{cluster}") {
-                assert_eq!(status, 403, "{method} {route}: {body}");
+                assert_eq!(status, refusal, "{method} {route}: {body}");
             } else if route.contains("{organization}") && hidden.appear_in(&path)
                 || route.contains("{operation}")
             {
