@@ -66,7 +66,7 @@ where
 }
 
 /// Wraps the services of a server, so that each call has a span for its log lines and continues its caller's trace.
-/// Use it only on a listener that admits nobody but members of the fleet. A handler names its cluster with
+/// Use it only on a listener that admits only members of the fleet. A handler names its cluster with
 /// [`crate::record_cluster`].
 #[derive(Debug, Clone)]
 pub struct TracedServer<S>(S);
