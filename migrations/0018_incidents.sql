@@ -8,8 +8,11 @@ CREATE TABLE IF NOT EXISTS incidents (
     -- The names of the cells that have failed, separated by spaces.
     cells      TEXT   NOT NULL,
     started_ms BIGINT NOT NULL,
-    ended_ms   BIGINT
+    ended_ms   BIGINT,
+    -- The number of its rows in `incident_clusters`.
+    cluster_count BIGINT NOT NULL DEFAULT 0
 );
+CREATE INDEX IF NOT EXISTS incidents_by_end ON incidents (ended_ms);
 
 CREATE TABLE IF NOT EXISTS incident_clusters (
     incident_id     TEXT   NOT NULL REFERENCES incidents (id) ON DELETE CASCADE,

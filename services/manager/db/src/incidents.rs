@@ -2,6 +2,8 @@
 //!
 //! Not here: deciding when one begins and ends (`manager_lifecycle::incidents`).
 
+use std::collections::{HashMap, HashSet};
+
 use base_clock::Timestamp;
 use base_ids::{ClusterId, OrgId, Slug};
 use fleet_model::incident::{Incident, IncidentCause};
@@ -62,6 +64,18 @@ struct ImpactRow {
 
 from_row!(ImpactRow { clusters, ended_clusters, started_ms, ended_ms });
 
+struct ClusterCountRow(u64);
+
+from_row!(ClusterCountRow("cluster_count"));
+
+struct ClusterIncidentRow(ClusterId, IncidentRow);
+
+impl FromDbRow for ClusterIncidentRow {
+    fn read(row: &DbRow) -> Result<ClusterIncidentRow, sqlx::Error> {
+        Ok(ClusterIncidentRow(row.get("cluster_id")?, IncidentRow::read(row)?))
+    }
+}
+
 struct ClusterNameRow(String, String);
 
 from_row!(ClusterNameRow("organization", "name"));
@@ -109,17 +123,22 @@ impl ManagerDb {
     /// Adds the clusters in `scope`. If that is not the whole fleet, their times replace those of the incident.
     async fn with_impact(&self, mut row: IncidentRow, scope: IncidentScope) -> Result<Incident, DbError> {
         let (condition, value) = scope.condition();
-        let select = dynamic_sql(format!(
-            "SELECT COUNT(*) AS clusters, COUNT(ended_ms) AS ended_clusters, MIN(started_ms) AS started_ms,
-                 MAX(ended_ms) AS ended_ms
-             FROM incident_clusters a WHERE {condition} AND a.incident_id = $2"
-        ));
-        let impact: ImpactRow =
-            self.one(select.bind(&value).bind(&row.id)).await?.ok_or(sqlx::Error::RowNotFound)?;
-        if !matches!(scope, IncidentScope::Fleet) {
+        let cluster_count = if matches!(scope, IncidentScope::Fleet) {
+            let select = sql("SELECT cluster_count FROM incidents WHERE id = $1");
+            let count: Option<ClusterCountRow> = self.one(select.bind(&row.id)).await?;
+            count.map_or(0, |count| count.0)
+        } else {
+            let select = dynamic_sql(format!(
+                "SELECT COUNT(*) AS clusters, COUNT(ended_ms) AS ended_clusters, MIN(started_ms) AS started_ms,
+                     MAX(ended_ms) AS ended_ms
+                 FROM incident_clusters a WHERE {condition} AND a.incident_id = $2"
+            ));
+            let impact: ImpactRow =
+                self.one(select.bind(&value).bind(&row.id)).await?.ok_or(sqlx::Error::RowNotFound)?;
             row.started_at = impact.started_ms.unwrap_or(row.started_at);
             row.ended_at = impact.ended_ms.filter(|_| impact.ended_clusters == impact.clusters);
-        }
+            impact.clusters
+        };
 
         let select = dynamic_sql(format!(
             "SELECT o.name AS organization, COALESCE(c.deleted_name, c.name) AS name
@@ -136,7 +155,7 @@ impl ManagerDb {
             message: row.cause.describe().to_owned(),
             started_at: row.started_at,
             ended_at: row.ended_at,
-            cluster_count: impact.clusters,
+            cluster_count,
             clusters: names.iter().map(|row| format!("{}/{}", row.0, row.1)).collect(),
             cells: row.cells,
         })
@@ -149,7 +168,42 @@ impl ManagerDb {
         Ok(rows.into_iter().map(|row| row.0).collect())
     }
 
-    /// Creates or updates `incident`, and adds `clusters`, which have been unavailable since `since`.
+    /// Returns the clusters that are neither being created nor deleted.
+    pub async fn clusters_in_service(&self) -> Result<Vec<ClusterId>, DbError> {
+        let select =
+            sql("SELECT id AS cluster_id FROM clusters WHERE state = 'ready' AND deleted_ms IS NULL");
+        let rows: Vec<ClusterIdRow> = self.all(select).await?;
+        Ok(rows.into_iter().map(|row| row.0).collect())
+    }
+
+    /// Returns the clusters in service that are being restored from their backups.
+    pub async fn clusters_being_restored(&self) -> Result<HashSet<ClusterId>, DbError> {
+        let select = sql("SELECT id AS cluster_id FROM clusters
+             WHERE recovery_generation IS NOT NULL AND state = 'ready' AND deleted_ms IS NULL");
+        let rows: Vec<ClusterIdRow> = self.all(select).await?;
+        Ok(rows.into_iter().map(|row| row.0).collect())
+    }
+
+    /// Returns the latest incident with this `cause` for each of `clusters` that has left one since `time`.
+    pub async fn incidents_left_since(
+        &self,
+        clusters: &[ClusterId],
+        cause: IncidentCause,
+        time: Timestamp,
+    ) -> Result<HashMap<ClusterId, IncidentRow>, DbError> {
+        let select = dynamic_sql(format!(
+            "SELECT a.cluster_id, i.id, i.cause, i.cells, i.started_ms, i.ended_ms
+             FROM incident_clusters a JOIN incidents i ON i.id = a.incident_id
+             WHERE a.cluster_id {} AND i.cause = $2 AND a.ended_ms >= $3 ORDER BY a.ended_ms",
+            self.is_among_first_parameter()
+        ));
+        let rows: Vec<ClusterIncidentRow> =
+            self.all(select.bind(to_json(&clusters)).bind(cause.as_str()).bind(time)).await?;
+        Ok(rows.into_iter().map(|row| (row.0, row.1)).collect())
+    }
+
+    /// Creates or updates `incident`, and adds `clusters`, which were unavailable from `since` to its end, if it has
+    /// one. A cluster that is already part of the incident keeps its start.
     pub async fn add_to_incident(
         &self,
         incident: &IncidentRow,
@@ -157,15 +211,19 @@ impl ManagerDb {
         since: Timestamp,
     ) -> Result<(), DbError> {
         let insert = dynamic_sql(format!(
-            "INSERT INTO incident_clusters (incident_id, cluster_id, organization_id, started_ms)
-             SELECT $2, id, organization_id, $3 FROM clusters WHERE id {}
-             ON CONFLICT (incident_id, cluster_id) DO UPDATE SET ended_ms = NULL",
+            "INSERT INTO incident_clusters (incident_id, cluster_id, organization_id, started_ms, ended_ms)
+             SELECT $2, id, organization_id, $3, (SELECT ended_ms FROM incidents WHERE id = $2)
+             FROM clusters WHERE id {}
+             ON CONFLICT (incident_id, cluster_id) DO UPDATE SET ended_ms = excluded.ended_ms",
             self.is_among_first_parameter()
         ));
+        let count = sql("UPDATE incidents
+             SET cluster_count = (SELECT COUNT(*) FROM incident_clusters WHERE incident_id = $1) WHERE id = $1");
 
         let mut tx = self.begin().await?;
         tx.run(upsert(incident)).await?;
         tx.run(insert.bind(to_json(&clusters)).bind(&incident.id).bind(since)).await?;
+        tx.run(count.bind(&incident.id)).await?;
         tx.commit().await
     }
 
@@ -198,25 +256,10 @@ impl ManagerDb {
         Ok(row.map(|row| row.0))
     }
 
-    /// Stores a heartbeat. `gap` is the incident since the previous one, and affects all clusters that were in service.
-    pub async fn store_incident_heartbeat(
-        &self,
-        now: Timestamp,
-        gap: Option<&IncidentRow>,
-    ) -> Result<(), DbError> {
-        let mut tx = self.begin().await?;
-        if let Some(gap) = gap {
-            let insert =
-                sql("INSERT INTO incident_clusters (incident_id, cluster_id, organization_id, started_ms, ended_ms)
-                 SELECT $1, id, organization_id, $2, $3 FROM clusters WHERE state = 'ready' AND deleted_ms IS NULL");
-            tx.run(upsert(gap)).await?;
-            tx.run(insert.bind(&gap.id).bind(gap.started_at).bind(now)).await?;
-        }
-
+    pub async fn store_incident_heartbeat(&self, now: Timestamp) -> Result<(), DbError> {
         let heartbeat = sql("INSERT INTO incident_heartbeat (slot, seen_ms) VALUES (1, $1)
              ON CONFLICT (slot) DO UPDATE SET seen_ms = excluded.seen_ms");
-        tx.run(heartbeat.bind(now)).await?;
-        tx.commit().await
+        self.run(heartbeat.bind(now)).await.map(drop)
     }
 
     /// Replaces the cause, the cells and the times of an incident.
@@ -224,8 +267,22 @@ impl ManagerDb {
         self.run(upsert(incident)).await.map(drop)
     }
 
-    pub async fn delete_incidents_ended_before(&self, time: Timestamp) -> Result<(), DbError> {
-        self.run(sql("DELETE FROM incidents WHERE ended_ms < $1").bind(time)).await.map(drop)
+    /// Deletes at most `batch_size` rows per transaction.
+    pub async fn delete_incidents_ended_before(
+        &self,
+        time: Timestamp,
+        batch_size: usize,
+    ) -> Result<(), DbError> {
+        // The clusters come first, because the cascade would delete them all at once.
+        for delete in [
+            "DELETE FROM incident_clusters WHERE (incident_id, cluster_id) IN
+                 (SELECT a.incident_id, a.cluster_id FROM incidents i JOIN incident_clusters a ON a.incident_id = i.id
+                  WHERE i.ended_ms < $1 LIMIT $2)",
+            "DELETE FROM incidents WHERE id IN (SELECT id FROM incidents WHERE ended_ms < $1 LIMIT $2)",
+        ] {
+            while self.run(sql(delete).bind(time).bind(batch_size as i64)).await? > 0 {}
+        }
+        Ok(())
     }
 }
 

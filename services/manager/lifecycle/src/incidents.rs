@@ -14,6 +14,7 @@ use base_clock::Timestamp;
 use base_ids::{CellId, ClusterId};
 use fleet_model::fleet::{FleetMember, FleetRole};
 use fleet_model::incident::IncidentCause;
+use fleet_model::version::FORMAT_0_2;
 use futures::future::BoxFuture;
 use manager_db::{DbError, IncidentRow};
 use tokio::time::Instant;
@@ -31,6 +32,11 @@ const STARTUP_GRACE: Duration = Duration::from_secs(10);
 /// A cluster joins an incident with the same cause that has begun at most this long before. A cell that starts this
 /// close to the end of a gap has returned together with the managers.
 const COINCIDENCE: Duration = Duration::from_secs(60);
+/// A cluster that fails again for the same cause within this time reopens its incident. This limits the number of
+/// incidents that a flapping cell creates.
+const REOPEN_WINDOW: Duration = Duration::from_secs(300);
+/// A hibernated or suspended cluster that has an outage is read again after this time.
+const RESUME_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 const RETENTION: Duration = Duration::from_secs(90 * 24 * 3600);
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(3600);
@@ -42,6 +48,8 @@ const BATCH_SIZE: usize = 2000;
 pub struct IncidentRecorder {
     /// The clusters whose current outage was handled. `None` until they are read from the database.
     handled: Option<HashSet<ClusterId>>,
+    /// The clusters whose current outage does not count, with the last time at which they were hibernated or suspended.
+    turned_off: HashMap<ClusterId, Instant>,
     /// The incidents that further clusters may join.
     recent: Vec<IncidentRow>,
     /// A recent outage of the managers, while it is not known to have included the cells.
@@ -76,7 +84,7 @@ impl IncidentRecorder {
             self.record_outages(state).await?;
 
             if self.last_cleanup.is_none_or(|time| time.elapsed() >= CLEANUP_INTERVAL) {
-                state.db.delete_incidents_ended_before(state.now() - RETENTION).await?;
+                state.db.delete_incidents_ended_before(state.now() - RETENTION, BATCH_SIZE).await?;
                 self.last_cleanup = Some(Instant::now());
             }
             Ok(())
@@ -84,16 +92,24 @@ impl IncidentRecorder {
     }
 
     async fn store_heartbeat(&mut self, state: &LifecycleState) -> Result<(), DbError> {
+        // Release 0.1.0 stores no heartbeats, so a gap means nothing while the fleet can still run that release.
+        if state.settings().format < FORMAT_0_2 {
+            return Ok(());
+        }
+
         // If this manager has been running all along, an old heartbeat means that the clock has jumped.
         let may_have_gap = self.last_heartbeat.is_none_or(|time| time.elapsed() >= MIN_GAP);
         let previous = if may_have_gap { state.db.incident_heartbeat().await? } else { None };
 
         let now = state.now();
-        let gap = previous.filter(|time| *time + MIN_GAP <= now).map(|time| IncidentRow {
-            ended_at: Some(now),
-            ..new_incident(IncidentCause::ManagersDown, time)
-        });
-        state.db.store_incident_heartbeat(now, gap.as_ref()).await?;
+        let gap = previous.filter(|time| *time + MIN_GAP <= now).map(|time| new_gap(time, now));
+        if let Some(gap) = &gap {
+            state.db.update_incident(gap).await?;
+            for batch in state.db.clusters_in_service().await?.chunks(BATCH_SIZE) {
+                state.db.add_to_incident(gap, batch, gap.started_at).await?;
+            }
+        }
+        state.db.store_incident_heartbeat(now).await?;
 
         self.last_heartbeat = Some(Instant::now());
         self.gap = gap.or(self.gap.take());
@@ -139,37 +155,54 @@ impl IncidentRecorder {
         let interruptions = state.outages.interruptions();
 
         if self.grace_until.is_none_or(|time| Instant::now() >= time) {
-            let ended: Vec<ClusterId> =
+            let mut ended: Vec<ClusterId> =
                 handled.iter().copied().filter(|id| !interruptions.contains_key(id)).collect();
+            // The prober does not report a cluster that is being restored, although it is still unavailable.
+            if !ended.is_empty() {
+                let restoring = state.db.clusters_being_restored().await?;
+                ended.retain(|id| !restoring.contains(id));
+            }
+
             for batch in ended.chunks(BATCH_SIZE) {
                 state.db.end_incidents_of(batch, state.now()).await?;
                 for id in batch {
                     handled.remove(id);
                 }
             }
-            // A cluster that fails again has a new incident, so that the time in between does not count.
+            // Further clusters must not join an incident that may have ended.
             if !ended.is_empty() {
                 self.recent.clear();
             }
         }
 
+        // The outage of a cluster that has resumed counts from the last time at which it was turned off.
+        self.turned_off.retain(|id, _| interruptions.contains_key(id));
+        let start = |id: &ClusterId, since: Instant| match self.turned_off.get(id) {
+            Some(time) => (time.elapsed() >= RESUME_CHECK_INTERVAL).then_some(since.max(*time)),
+            None => Some(since),
+        };
         let begun = interruptions.iter().filter(|(id, _)| !handled.contains(id));
         let begun: Vec<(ClusterId, Instant)> =
-            begun.filter_map(|(id, since)| Some((*id, (*since)?))).collect();
+            begun.filter_map(|(id, since)| Some((*id, start(id, (*since)?)?))).collect();
+
+        let now = Instant::now();
         for batch in begun.chunks(BATCH_SIZE) {
-            add_outages(state, &mut self.recent, &batch.iter().copied().collect()).await?;
-            handled.extend(batch.iter().map(|(id, _)| *id));
+            let added = add_outages(state, &mut self.recent, &batch.iter().copied().collect()).await?;
+            let skipped = batch.iter().filter(|(id, _)| !added.contains(id));
+            self.turned_off.extend(skipped.map(|(id, _)| (*id, now)));
+            handled.extend(added);
         }
         Ok(())
     }
 }
 
-/// Adds the clusters to `recent` incidents or to new ones. `outages` has the start of each cluster's outage.
+/// Adds the clusters to incidents that they have just left, to `recent` ones or to new ones. `outages` has the start of
+/// each cluster's outage. Returns the clusters that were added.
 async fn add_outages(
     state: &LifecycleState,
     recent: &mut Vec<IncidentRow>,
     outages: &HashMap<ClusterId, Instant>,
-) -> Result<(), DbError> {
+) -> Result<HashSet<ClusterId>, DbError> {
     let rows = state.db.cluster_rows(&outages.keys().copied().collect()).await?;
     let names: HashMap<CellId, String> =
         state.observed.registered().into_iter().map(|cell| (cell.id, cell.name.to_string())).collect();
@@ -194,20 +227,44 @@ async fn add_outages(
         cells.extend(failed.filter_map(|cell| names.get(cell).cloned()));
     }
 
-    for ((cause, since), (ids, mut cells)) in groups {
+    let mut added = HashSet::new();
+    for ((cause, since), (ids, cells)) in groups {
         let since = state.now() - since.elapsed();
         recent.retain(|incident| incident.started_at + COINCIDENCE >= since);
         let earlier = recent.iter().find(|incident| incident.cause == cause).cloned();
-        let mut incident = earlier.unwrap_or_else(|| new_incident(cause, since));
-        cells.extend(incident.cells);
-        incident.cells = cells.into_iter().collect();
-        incident.started_at = incident.started_at.min(since);
+        let shared = earlier.unwrap_or_else(|| new_incident(cause, since));
 
-        state.db.add_to_incident(&incident, &ids, since).await?;
-        recent.retain(|other| other.id != incident.id);
-        recent.push(incident);
+        let just_left = state.db.incidents_left_since(&ids, cause, since - REOPEN_WINDOW).await?;
+        let mut incidents: BTreeMap<&str, (IncidentRow, Vec<ClusterId>)> = BTreeMap::new();
+        for id in ids {
+            let incident = just_left.get(&id).unwrap_or(&shared);
+            incidents.entry(&incident.id).or_insert_with(|| (incident.clone(), Vec::new())).1.push(id);
+        }
+
+        for (mut incident, ids) in incidents.into_values() {
+            let all_cells: BTreeSet<String> = cells.iter().cloned().chain(incident.cells).collect();
+            incident.cells = all_cells.into_iter().collect();
+            incident.started_at = incident.started_at.min(since);
+            incident.ended_at = None;
+
+            state.db.add_to_incident(&incident, &ids, since).await?;
+            added.extend(ids);
+            recent.retain(|other| other.id != incident.id);
+            recent.push(incident);
+        }
     }
-    Ok(())
+    Ok(added)
+}
+
+/// Returns the incident for a gap in the heartbeats. Its ID depends only on its start, so that a manager that was
+/// interrupted while it added the clusters continues with the same incident.
+fn new_gap(started_at: Timestamp, ended_at: Timestamp) -> IncidentRow {
+    let id = uuid::Builder::from_unix_timestamp_millis(started_at.as_millisecond().unsigned_abs(), &[0; 10]);
+    IncidentRow {
+        id: id.into_uuid().to_string(),
+        ended_at: Some(ended_at),
+        ..new_incident(IncidentCause::ManagersDown, started_at)
+    }
 }
 
 fn new_incident(cause: IncidentCause, started_at: Timestamp) -> IncidentRow {

@@ -11,7 +11,7 @@ use dev_testkit::TestPostgres;
 use fleet_gateway::{Gateway, GatewayConfig};
 use fleet_member::FleetLink;
 use fleet_model::fleet::{FleetRole, FleetSettings};
-use fleet_model::version::BuildVersion;
+use fleet_model::version::{BuildVersion, FORMAT_0_2};
 use fleet_rpc::PeerLinkReport;
 use fleet_rpc::replica_health::Obstacle;
 use manager_core::authority;
@@ -427,6 +427,8 @@ async fn an_outage_becomes_an_incident_with_its_cause_and_cells() {
 }
 
 async fn record_an_outage(database: DatabaseUrl) {
+    // An outage counts only after seven seconds.
+    let wait = base_poll::Wait::up_to(DEADLINE).every_ms(100);
     let fleet = HealthFleet::start(database, 1).await;
     let harness = &fleet.managers[0];
     let admin = harness.member("red", "ann@red.example", "admin").await;
@@ -435,10 +437,10 @@ async fn record_an_outage(database: DatabaseUrl) {
     };
 
     fleet.set_disks_stalled(&[0, 1], true).await;
-    WAIT.assert("the incident begins", async || incidents("").await != json!([])).await;
+    wait.assert("the incident begins", async || incidents("").await != json!([])).await;
     assert_eq!(incidents("").await[0]["ended_at"], Value::Null);
     fleet.set_disks_stalled(&[0, 1], false).await;
-    WAIT.assert("the incident ends", async || incidents("").await[0]["ended_at"].is_string()).await;
+    wait.assert("the incident ends", async || incidents("").await[0]["ended_at"].is_string()).await;
 
     let mut incident = incidents("").await[0].take();
     let actual = ["cause", "cells", "clusters"].map(|field| incident[field].clone());
@@ -462,6 +464,33 @@ async fn record_an_outage(database: DatabaseUrl) {
     let own =
         harness.send(&admin, "GET", &format!("{CLUSTERS}/demo/incidents"), None).await.expect_status(200);
     assert_eq!(own.body["items"], json!([incident]));
+
+    // The cluster is hibernated when the disks stall again, so its outage does not count.
+    let state = fleet.state(0);
+    let run = async |statement: &'static str| state.db.run(sql(statement)).await.unwrap();
+    let is_ongoing = async || incidents("").await[0]["ended_at"].is_null();
+    let two_rounds = Duration::from_millis(2500);
+    run("UPDATE clusters SET hibernation_reason = 'test'").await;
+    fleet.set_disks_stalled(&[0, 1], true).await;
+    wait.assert("the outage begins", async || !state.outages.current().is_empty()).await;
+    tokio::time::sleep(two_rounds).await;
+    assert!(!is_ongoing().await);
+
+    // It resumes during the outage, which reopens the incident that has just ended.
+    run("UPDATE clusters SET hibernation_reason = NULL").await;
+    wait.assert("the outage counts", async || is_ongoing().await).await;
+    let all = incidents("").await;
+    assert_eq!(all.as_array().unwrap().len(), 1, "{all}");
+    assert_eq!(all[0]["cluster_count"], 1);
+
+    // The incident lasts until a restore has finished.
+    run("UPDATE clusters SET recovery_generation = 1000").await;
+    fleet.set_disks_stalled(&[0, 1], false).await;
+    wait.assert("the prober reports no outage", async || state.outages.current().is_empty()).await;
+    tokio::time::sleep(two_rounds).await;
+    assert!(is_ongoing().await);
+    run("UPDATE clusters SET recovery_generation = NULL").await;
+    wait.assert("the incident ends again", async || !is_ongoing().await).await;
 }
 
 scenarios!(a_restart_records_the_outage_of_the_managers_for_90_days);
@@ -497,6 +526,27 @@ async fn a_restart_records_the_outage_of_the_managers_for_90_days(harness: &Harn
     let all = state.db.incidents(IncidentScope::Fleet, None, "", 10).await.unwrap();
     assert!(all.iter().any(|other| other.id == incident.id && other.cluster_count == 2), "{all:?}");
 
+    // A manager that has stopped before it stored the heartbeat leaves no second incident.
+    state.db.store_incident_heartbeat(incident.started_at).await.unwrap();
+    assert_eq!(restart_after(0).await, std::slice::from_ref(&incident));
+
     assert!(restart_after(89 * 86_400).await.contains(&incident));
     assert!(!restart_after(2 * 86_400).await.contains(&incident));
+
+    // The cleanup continues until its last batch.
+    harness.advance(1);
+    state.db.delete_incidents_ended_before(harness.now(), 1).await.unwrap();
+    assert_eq!(restart_after(0).await, []);
+
+    // A fleet that is not finalized runs 0.1.0 for a week, which stores no heartbeats.
+    let set_format = async |format: u32| {
+        state.db.run(sql("UPDATE fleet_settings SET data_format = $1").bind(format)).await.unwrap();
+        manager_core::settings::reload(state).await.unwrap();
+    };
+    set_format(FORMAT_0_2 - 1).await;
+    state.db.run(sql("DELETE FROM incident_heartbeat")).await.unwrap();
+    assert_eq!(restart_after(0).await, []);
+    harness.advance(7 * 86_400);
+    set_format(FORMAT_0_2).await;
+    assert_eq!(restart_after(0).await, []);
 }
