@@ -48,6 +48,10 @@ impl ManagerClient {
     pub async fn prices(&self) -> Result<Value> {
         self.get("/api/v1/fleet/prices").await
     }
+    /// Returns the default prices that apply now, even if a change is scheduled.
+    pub async fn current_prices(&self) -> Result<Value> {
+        self.get("/api/v1/fleet/prices?current=true").await
+    }
     pub async fn update_prices(&self, patch: &Value) -> Result<Value> {
         self.patch("/api/v1/fleet/prices", patch).await
     }

@@ -35,6 +35,15 @@ pub fn default_prices(state: &LifecycleState) -> BoxFuture<'_, Result<PriceList,
     Box::pin(async move { Ok(latest(state, UNLIMITED_PLAN).await?.unwrap_or_default()) })
 }
 
+/// Returns the default prices that apply now, even if a change is scheduled.
+pub fn current_default_prices(state: &LifecycleState) -> BoxFuture<'_, Result<PriceList, ApiError>> {
+    Box::pin(async move {
+        let periods = state.db.price_periods(UNLIMITED_PLAN).await?;
+        let current = periods.into_iter().rfind(|period| period.start <= state.now());
+        Ok(current.and_then(|period| period.prices).unwrap_or_default())
+    })
+}
+
 /// Applies a JSON merge patch to the default prices.
 ///
 /// # Errors

@@ -179,7 +179,7 @@ async fn update_plan_prices(client: &ManagerClient, name: &Slug, patch: Value) -
     // Without the copy, a plan's first price would make everything else free.
     let mut prices = json!({});
     if client.plan(name).await?.prices.is_none() {
-        prices = client.prices().await?;
+        prices = client.current_prices().await?;
         prices["start_date"] = Value::Null;
     }
     overlay(&mut prices, patch);

@@ -118,10 +118,22 @@ pub(super) async fn delete_plan(
     Ok(StatusCode::NO_CONTENT)
 }
 
-#[utoipa::path(get, path = "/api/v1/fleet/prices", operation_id = "get_prices",
+/// Selects a version of the default prices.
+#[derive(Debug, Deserialize, utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(super) struct PricesQuery {
+    /// Returns the prices that apply now, even if a change is scheduled.
+    current: Option<bool>,
+}
+
+#[utoipa::path(get, path = "/api/v1/fleet/prices", operation_id = "get_prices", params(PricesQuery),
     responses((status = 200, description = "The latest prices of all plans that have none of their own. They may not have started yet.", body = PriceList)))]
-pub(super) async fn get_prices(state: State<Arc<LifecycleState>>) -> ApiResult<Json<PriceList>> {
-    prices::default_prices(&state).await.map(Json)
+pub(super) async fn get_prices(state: State<Arc<LifecycleState>>, uri: Uri) -> ApiResult<Json<PriceList>> {
+    let query: PricesQuery = parse_query(&uri)?;
+    match query.current {
+        Some(true) => prices::current_default_prices(&state).await.map(Json),
+        _ => prices::default_prices(&state).await.map(Json),
+    }
 }
 
 #[utoipa::path(patch, path = "/api/v1/fleet/prices", operation_id = "update_prices",

@@ -327,6 +327,8 @@ async fn past_usage_keeps_its_price_and_currency(harness: &Harness) {
     let prices = client.send("GET", "organizations/red/prices", None, 200).await;
     assert_eq!(prices["current"]["control_plane_active_hour"], 2.0);
     assert_eq!(prices["next"]["start"], "2026-12-02T00:00:00Z");
+    assert_eq!(client.send("GET", "fleet/prices?current=true", None, 200).await, prices["current"]);
+    assert_eq!(client.send("GET", "fleet/prices", None, 200).await, prices["next"]["prices"]);
 
     harness.advance(20 * HOUR);
     let expected = [

@@ -115,7 +115,8 @@ function ChargesExport({ path }: { path: string }) {
 export default function Plans({ path }: { path: string }) {
   const shards = useShardOptions();
   const types = useMachineTypes();
-  const defaults = useResource<PriceList>(`${path}/prices`).data;
+  const defaults = useResource<PriceList>(`${path}/prices?current=true`).data;
+  const latest = useResource<PriceList>(`${path}/prices`).data;
   const shardField: FieldSpec = {
     name: "shard",
     label: "Shard",
@@ -149,7 +150,7 @@ export default function Plans({ path }: { path: string }) {
         title="Default prices"
         description="They apply to every plan that has no prices of its own."
         path={`${path}/prices`}
-        fields={[...listFields, ...priceFields(defaults?.currency ?? "", types)]}
+        fields={[...listFields, ...priceFields(latest?.currency ?? "", types)]}
         editable
       />
       <ChargesExport path={path} />
