@@ -89,7 +89,7 @@ fn decide(cluster: &Cluster, request: DeletionRequest, retention: Duration) -> D
 /// Starts deleting or purging a cluster, or returns the purge that is already running.
 ///
 /// # Errors
-/// `Conflict` if the cluster has deletion protection or the brake forbids its purge, and `NotFound` if it is not in the
+/// `DeletionProtected`, `Conflict` if the brake forbids the cluster's purge, and `NotFound` if it is not in the
 /// state that `request` expects.
 pub fn delete(
     state: &Arc<LifecycleState>,
