@@ -176,6 +176,18 @@ fn nothing_else_is_revealed(
         expect_error(guest.get(&format!("/history/undo?revision={revision}")), "no change with revision")?;
     }
 
+    // The ordinary API keeps old versions for some minutes too.
+    let list_at = |revision: u64| {
+        format!("/api/v1/namespaces/shop/secrets?resourceVersion={revision}&resourceVersionMatch=Exact")
+    };
+    let watch =
+        format!("/api/v1/namespaces/shop/secrets?watch=1&timeoutSeconds=1&resourceVersion={}", earlier - 1);
+    ensure!(admin.ok(&format!("get --raw {}", list_at(earlier - 1)))?.contains("earlier"));
+    ensure!(editor.get(&list_at(secret - 1))?.contains("password"));
+    expect_error(editor.get(&list_at(earlier - 1)), "before your access began")?;
+    let watched = editor.get(&watch).unwrap_or_else(|error| format!("{error:#}"));
+    ensure!(watched.contains("before your access began"), "{watched}");
+
     // Neither a binding nor a higher policy reaches back to the time before it.
     admin.ok(&format!("-n shop create rolebinding more --clusterrole=edit --user={}", viewer.user))?;
     viewer.kubectl.ok("-n shop get secrets")?;

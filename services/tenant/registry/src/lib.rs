@@ -15,6 +15,7 @@
 //!
 //! Upstream: `apiserver/pkg/registry/generic/registry/store.go` and `pkg/registry/`.
 
+mod access_start;
 pub mod bootstrap;
 mod budget;
 mod context;
@@ -40,6 +41,7 @@ mod update;
 mod validation;
 mod watch;
 
+pub use access_start::AccessStartLookup;
 pub use api_kinds::EmulationVersion;
 pub use api_structural::{OpenApiVersion, SharedByDigest, SharedValue, set_schema_sharing};
 pub use budget::has_room_to_cache;

@@ -134,6 +134,10 @@ impl Registry {
             }
             snapshot
         };
+        if requested.is_some_and(|revision| revision > 0) || !options.continue_token.is_empty() {
+            self.check_access_start(ctx, &resource.collection, namespace, snapshot.revision.0)?;
+        }
+
         // Upstream's watch cache does not paginate, so clients that request "0" expect the whole list.
         let limit = if requested == Some(0) { 0 } else { options.limit };
         let needing_conversion =

@@ -53,6 +53,7 @@ pub struct RegistryFields {
     pub(crate) pods_by_node: arc_swap::ArcSwapOption<crate::index::PodsByNode>,
     /// The client for conversion webhooks.
     pub(crate) outbound: OnceLock<Arc<dyn Outbound>>,
+    pub(crate) access_start: OnceLock<crate::AccessStartLookup>,
     /// The minor version of [`Registry::emulation_version`].
     emulated_minor: AtomicU8,
 }
@@ -82,6 +83,7 @@ impl Registry {
             pods_by_node: arc_swap::ArcSwapOption::empty(),
             emulated_minor: AtomicU8::new(EmulationVersion::default().minor()),
             outbound,
+            access_start: OnceLock::new(),
         })))
     }
 

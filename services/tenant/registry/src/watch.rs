@@ -165,7 +165,10 @@ impl Registry {
                 revision
             }
             None | Some(0) => space.revision().0,
-            Some(after) => after,
+            Some(after) => {
+                self.check_access_start(ctx, &resource.collection, namespace, after)?;
+                after
+            }
         };
 
         // If this replica has not reached the revision, start from its current one and skip events up to

@@ -3,6 +3,8 @@
 //! Not here: passing them to other cells (`maintenance::share_access`).
 
 use base_ids::ClusterId;
+use fleet_model::access::AccessPolicy;
+use fleet_model::access_starts::AccessStart;
 
 use crate::assignments::to_user_revocations;
 use crate::cluster::hosted::HostedCluster;
@@ -39,4 +41,14 @@ impl CellState {
         hosted.plane().set_access_entries(to_cluster_entries(&rules.entries));
         hosted.plane().revoke(to_user_revocations(&rules.revocations));
     }
+}
+
+/// Returns the time since which a user with `starts` has had all of their present access to `namespace`. An admin of the
+/// cluster has no such time, because they may read all of its history.
+pub(crate) fn access_start_ms(starts: &[AccessStart], namespace: &str) -> Option<i64> {
+    if starts.iter().any(|start| start.namespace.is_empty() && start.policy == AccessPolicy::Admin) {
+        return None;
+    }
+    let covering = starts.iter().filter(|start| start.namespace.is_empty() || start.namespace == namespace);
+    covering.map(|start| start.since_ms).max()
 }

@@ -181,6 +181,13 @@ async fn open_cluster(
     let _ = late_plane.set(Arc::downgrade(&plane));
     let cloud_state = CloudControllerState::new(cell.clouds.clone(), &assignment);
     let assignment = watch::Sender::new(assignment);
+    let latest = assignment.subscribe();
+    plane.registry().set_access_start_lookup(Box::new(move |user, namespace| {
+        crate::lifecycle::access::access_start_ms(
+            latest.borrow().directives.access_starts.of(user),
+            namespace,
+        )
+    }));
     tasks.spawn(announce_tunnels(group.clone(), id, tunnels.clone(), cell.peers.clone()));
     let hosted = Arc::new(HostedCluster(Opaque::new(HostedClusterFields {
         assignment,
