@@ -120,7 +120,7 @@ impl MeteredItem {
             meters::ACTIVE => "Control plane, active",
             meters::IDLE => "Control plane, idle",
             meters::HIBERNATED => "Control plane, hibernated",
-            meters::UNAVAILABLE => "Control plane, unavailable",
+            meters::UNAVAILABLE => "Outages (for information; not deducted)",
             meters::DEDICATED_CELL => "Dedicated cells",
             meters::MACHINE => "Machines",
             meters::SPOT_MACHINE => "Spot machines",

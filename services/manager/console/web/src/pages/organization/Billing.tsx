@@ -112,7 +112,7 @@ function Items({ url, statement }: { url: string; statement: BillingStatement })
             </td>
             <td className="number-cell">
               {item.unit_price === 0
-                ? "Free"
+                ? "No charge"
                 : `${formatPrice(item.unit_price, item.currency)} per ${item.unit.replace(/s$/, "")}`}
             </td>
             <td className="number-cell">
