@@ -287,14 +287,21 @@ function machines({ watched, directory, kubectl }) {
       "a finding offers the choice that ends it",
       async () => {
         const status = await page.evaluate(async () => (await fetch("/api/v1/fleet/status")).json());
+        const { id } = status.members.find(({ name }) => name === "cell-2");
+        const disks = [
+          { id: "88b1", host: "host-2", is_copy: false },
+          { id: "5f0c", host: "host-9", is_copy: true },
+        ];
         const findings = [
           {
             safeguard: "member-identity",
+            remedy: { member_id: id, disks },
             message:
               "cell cell-2: disk 5f0c on host-9 is an old or cloned copy of disk 88b1 on host-2, and does not serve",
           },
           {
             safeguard: "backup-history",
+            remedy: { can_accept_state: true, organization: "demo", cluster_name: "triple" },
             message:
               "cluster demo/triple on cell cell-2: its backup is paused until `roadstead fleet cluster accept-state`",
           },
@@ -315,7 +322,6 @@ function machines({ watched, directory, kubectl }) {
         await submitDialog(page, "Accept");
         await page.unroute("**/fleet/status");
 
-        const { id } = status.members.find(({ name }) => name === "cell-2");
         assert.deepEqual(requests, [
           [`/api/v1/fleet/members/${id}/choose-disk`, "88b1"],
           ["/api/v1/organizations/demo/clusters/triple/accept-state", undefined],

@@ -77,6 +77,8 @@ const NOT_FIELDS: &[&str] = &[
     "spec.deletionPolicy status.boundVolumeSnapshotContentName status.readyToUse status.snapshotHandle",
     // Phases in the inventory of cloud resources.
     "created.id deleting",
+    // Attributes of the spans of traces.
+    "client.address k8s.node.name request_id url.path url.scheme",
     // The name of a metric.
     "kubernetes_healthcheck",
     // A field of `dataSourceRef` that is removed from its copy in `dataSource`.

@@ -178,7 +178,7 @@ async fn own_address_reaches_a_cluster_that_hibernated_without_one() {
 async fn gateway_passes_the_client_address_and_closes_its_connection() {
     let log = tempfile::NamedTempFile::new().unwrap();
     tracing_subscriber::fmt()
-        .with_env_filter("tenant_apiserver=debug")
+        .with_env_filter(format!("tenant_apiserver=debug,{}=info", base_telemetry::SPAN_TARGET))
         .with_ansi(false)
         .with_writer(std::sync::Mutex::new(log.reopen().unwrap()))
         .init();
