@@ -51,7 +51,7 @@ pub(crate) struct HostedClusterFields {
     pub(crate) activity: UsageTracker,
     /// Client requests since the cell last sampled its metrics.
     pub(crate) recent_requests: AtomicU64,
-    pub(crate) unready_nodes: parking_lot::Mutex<crate::cluster::nodes::UnreadyNodes>,
+    pub(crate) unready_nodes: parking_lot::Mutex<UnreadyNodes>,
     /// The cell's thresholds. See [`HostedCluster::activity_config`].
     pub(crate) default_activity: ActivityConfig,
     /// Set while this replica is the leader and has stopped its controllers because the cluster is idle.
@@ -62,6 +62,15 @@ pub(crate) struct HostedClusterFields {
     /// The cluster was quarantined when it was opened (`containment`).
     pub(crate) store_only: bool,
     pub(crate) tasks: TaskGroup,
+}
+
+/// The last count of the nodes that are not Ready.
+#[derive(Debug, Default)]
+pub(crate) struct UnreadyNodes {
+    pub(crate) count: u32,
+    /// The last change of the nodes that `count` includes. `None` if there were no nodes.
+    pub(crate) revision: Option<store_mvcc::Revision>,
+    pub(crate) started_at: Option<tokio::time::Instant>,
 }
 
 impl HostedCluster {

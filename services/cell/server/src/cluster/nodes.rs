@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use api_machinery::Gvr;
 use fleet_model::cluster_status::ClusterNodeCounts;
-use store_mvcc::Revision;
 use tenant_client::ListOptions;
 use tokio::time::Instant;
 
@@ -13,15 +12,6 @@ use crate::cluster::hosted::HostedCluster;
 
 /// The nodes of a large cluster change all the time, and counting 5,000 of them takes tens of milliseconds.
 const MIN_COUNT_INTERVAL: Duration = Duration::from_secs(5);
-
-/// The last count of the nodes that are not Ready.
-#[derive(Debug, Default)]
-pub(crate) struct UnreadyNodes {
-    count: u32,
-    /// The last change of the nodes that `count` includes. `None` if there were no nodes.
-    revision: Option<Revision>,
-    started_at: Option<Instant>,
-}
 
 /// Lists the nodes under the cluster's share, and counts them.
 pub(crate) async fn count(hosted: &HostedCluster) -> Option<ClusterNodeCounts> {

@@ -73,7 +73,7 @@ pub(crate) async fn handle(service: &CellService, request: &QueryClusterRequest)
         }
         fleet_model::cluster_status::RequestProblemsQuery::NAME => {
             respond(json, |_: fleet_model::cluster_status::RequestProblemsQuery| {
-                std::future::ready(super::problems::describe(service, id))
+                std::future::ready(crate::rpc::problems::describe(service, id))
             })
             .await
         }
