@@ -390,7 +390,16 @@ impl PausedCell {
     pub(super) fn cell(fleet: &TestFleet, cell: u8) -> Result<PausedCell> {
         let pid = pid_of(fleet, cell)?;
         kill(pid, Signal::SIGSTOP)?;
-        Ok(PausedCell(pid))
+        let paused = PausedCell(pid);
+
+        // One thread takes the signal. Until it runs, the others still respond to their peers.
+        let is_stopped = |thread: std::fs::DirEntry| {
+            std::fs::read_to_string(thread.path().join("status"))
+                .map_or(true, |status| status.contains("State:\tT"))
+        };
+        let all_stopped = || Ok(std::fs::read_dir(format!("/proc/{pid}/task"))?.flatten().all(is_stopped));
+        WAIT.blocking_until("all threads have stopped", all_stopped, |is_done| *is_done)?;
+        Ok(paused)
     }
 }
 
