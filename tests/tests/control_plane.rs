@@ -384,11 +384,12 @@ fn tenants_are_isolated() -> Result<()> {
         vec!["cluster", "list", "--org", "demo"],
         vec!["cluster", "kubeconfig", "demo", "--org", "demo"],
         vec!["cluster", "delete", "demo", "--org", "demo", "--yes"],
-        vec!["fleet", "org", "create", "mine"],
     ] {
         let error = as_red(&args).unwrap_err().to_string();
         ensure!(error.contains("Not found"), "{args:?}: {error}");
     }
+    let error = as_red(&["fleet", "org", "create", "mine"]).unwrap_err().to_string();
+    ensure!(error.contains("requires the operator role"), "{error}");
     fleet.roadstead(&["cluster", "delete", "red", "--org", "red", "--purge", "--yes"])?;
     fleet.roadstead(&["fleet", "org", "delete", "red", "--yes"])?;
     Ok(())

@@ -262,7 +262,10 @@ fn the_operator_signs_in() -> Result<()> {
         let started = Instant::now();
         let response = api.http.post(format!("{}/sessions", api.base)).json(&body).send().await?;
         let status = response.status();
-        Ok::<_, anyhow::Error>((status, response.json::<Value>().await?, started.elapsed()))
+        let mut body = response.json::<Value>().await?;
+        // Each error has its own ID.
+        body["request_id"].take();
+        Ok::<_, anyhow::Error>((status, body, started.elapsed()))
     };
 
     runtime.block_on(async {

@@ -56,9 +56,19 @@ async fn every_revocation_names_the_replica_that_misses_it(harness: &Harness) {
     harness.member("blue", "eve@blue.example", "admin").await;
     db.run(second_operator).await.unwrap();
 
+    harness.member("blue", "olga@blue.example", "viewer").await;
+    let linked_operator =
+        "UPDATE users SET is_operator = 1, password_hash = $1 WHERE email = 'olga@blue.example'";
+    db.run(sql(linked_operator).bind(manager_db::account_link("olga"))).await.unwrap();
+    let fleet_provider = "/api/v1/fleet/identity-provider";
+    let staff_groups = json!({"staff_groups": {"sre": "operator"}});
+    harness.send(&operator, "PATCH", fleet_provider, Some(staff_groups)).await.expect_status(200);
+
     let grant = harness.grant(&operator, "red").await;
     let grant_holder = grant.text("operator");
-    for holder in ["bob@red.example", "service-account:ci", OPERATOR, grant_holder.as_str()] {
+    for holder in
+        ["bob@red.example", "olga@blue.example", "service-account:ci", OPERATOR, grant_holder.as_str()]
+    {
         give_kubeconfig(harness, holder).await;
     }
 
@@ -77,6 +87,7 @@ async fn every_revocation_names_the_replica_that_misses_it(harness: &Harness) {
         (&admin, "DELETE", format!("{entries}/bob"), Value::Null),
         (&admin, "PATCH", format!("{RED}/clusters/shop/settings"), sources),
         (&admin, "POST", format!("{RED}/clusters/shop/hibernate"), Value::Null),
+        (&operator, "PATCH", fleet_provider.to_owned(), json!({"staff_groups": {"sre": null}})),
         (&admin, "PATCH", format!("{RED}/security-policy"), json!({"require_grant_approval": true})),
         (&operator, "DELETE", operator_token, Value::Null),
         (&operator, "DELETE", format!("/api/v1/fleet/operators/{OPERATOR}"), Value::Null),
@@ -103,7 +114,7 @@ async fn every_revocation_names_the_replica_that_misses_it(harness: &Harness) {
     harness.send(&admin, "PATCH", &provider, Some(json!({}))).await.expect_status(200);
 
     // A new route of this kind belongs in the list above.
-    assert_eq!(routes::all().iter().filter(|route| route.revokes_access).count(), 14);
+    assert_eq!(routes::all().iter().filter(|route| route.revokes_access).count(), 15);
 }
 
 /// Deletes a token that has a kubeconfig. Also returns the time that this took.
