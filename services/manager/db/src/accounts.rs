@@ -197,7 +197,8 @@ impl ManagerDb {
         let mut tx = self.begin().await?;
         let user = account.user.id;
         // A staff role from a group ends with the link, because nothing would take it away later.
-        let demote = sql("UPDATE users SET is_operator = 0, is_support = 0 WHERE id = $1 AND password_hash LIKE '!%'");
+        let demote =
+            sql("UPDATE users SET is_operator = 0, is_support = 0 WHERE id = $1 AND password_hash LIKE '!%'");
         tx.run(demote.bind(user)).await?;
 
         let update = sql("UPDATE users SET password_hash = $2,
