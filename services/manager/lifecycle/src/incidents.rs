@@ -1,8 +1,8 @@
 //! Records the prober's outages as incidents, and the periods in which no manager was running.
 //!
 //! Clusters that fail for the same cause at about the same time share one incident. The lease holder also stores a
-//! heartbeat. A manager that finds an old one knows that nobody was watching, and the start times of the cells tell it
-//! whether they were down too. Start reading at [`IncidentRecorder::run_round`].
+//! heartbeat. An old heartbeat means that no manager was running, and the start times of the cells show whether they
+//! were down too. Start reading at [`IncidentRecorder::run_round`].
 //!
 //! Not here: deciding whether a cluster is unavailable (`manager-prober`).
 
