@@ -408,11 +408,12 @@ fn errors_name_the_problem_and_its_location() -> Result<()> {
 fn errors_of_the_manager_come_with_advice() -> Result<()> {
     let TestSetup { terraform, fake, _runtime } = setup_with(WEB)?;
     for (status, expected) in
-        [(403, "lacks a role or an access entry"), (500, "See the manager's log for details")]
+        [(403, "lacks a role or an access entry"), (500, "Apply again when the problem is resolved")]
     {
         fake.state().reject_with = Some(status);
         let stderr = terraform.error_output(&["apply", "-auto-approve", "-no-color"])?;
         ensure!(stderr.contains("not today") && stderr.contains(expected), "{status}: {stderr}");
+        ensure!(stderr.contains("Request ID: 42"), "{status}: {stderr}");
     }
     fake.state().reject_with = None;
     fake.state().clusters.push(json!({

@@ -182,7 +182,10 @@ async fn serve(
 fn problem(status: u16, detail: &str) -> (StatusCode, Value) {
     let code = StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
     let title = code.canonical_reason().unwrap_or_default();
-    (code, json!({"type": "about:blank", "title": title, "status": status, "detail": detail}))
+    let body = json!({
+        "type": "about:blank", "title": title, "status": status, "detail": detail, "request_id": "42",
+    });
+    (code, body)
 }
 
 fn has_id_or_name(object: &Value, reference: &str) -> bool {
