@@ -80,6 +80,8 @@ pub const STREAMED_RESPONSE_TIMEOUT: Duration = Duration::from_secs(300);
 /// Maximum length of a log field whose text a client controls.
 const MAX_LOGGED_BYTES: usize = 512;
 
+pub(crate) const AUDIT_ID: HeaderName = HeaderName::from_static("audit-id");
+
 /// An extension of a response whose request has failed by the server's own fault: a panic, or a failure of the store.
 /// A tenant can cause the other 5xx errors, for example with a webhook or a full Service range.
 #[derive(Debug, Clone, Copy)]
@@ -676,7 +678,7 @@ fn header_str<'a>(request: &'a Request, name: &HeaderName) -> Option<&'a str> {
 
 /// Returns the client's `Audit-ID` header if it is well formed, as upstream does, or else a new UUID.
 fn request_id(headers: &HeaderMap) -> Arc<str> {
-    let client_id = headers.get("audit-id").and_then(|value| value.to_str().ok());
+    let client_id = headers.get(AUDIT_ID).and_then(|value| value.to_str().ok());
     match client_id.filter(|id| id.len() <= 64 && id.bytes().all(|b| b.is_ascii_graphic())) {
         Some(id) if !id.is_empty() => id.into(),
         // `Uuid::new_v4` would make a system call.
@@ -730,7 +732,7 @@ fn with_size_metric(plane: &ControlPlane, series: &LabeledSeries, response: Resp
 
 fn finish_headers(headers: &mut HeaderMap, request_id: &str, now: Timestamp, warnings: &WarningRecorder) {
     let date = DateTimePrinter::new().timestamp_to_rfc9110_string(&now).unwrap_or_default();
-    for (name, text) in [(HeaderName::from_static("audit-id"), request_id), (DATE, &date)] {
+    for (name, text) in [(AUDIT_ID, request_id), (DATE, &date)] {
         if let Ok(mut value) = HeaderValue::from_str(text) {
             // This keeps a value out of the HPACK table. These two always change, and would take 12 KiB there for
             // each connection.

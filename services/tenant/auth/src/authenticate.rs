@@ -16,7 +16,8 @@ use api_machinery::Status;
 use base_clock::SharedClock;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use http::HeaderMap;
+use http::header::{AUTHORIZATION, SEC_WEBSOCKET_PROTOCOL, UPGRADE};
+use http::{HeaderMap, HeaderName};
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use rustls_pki_types::CertificateDer;
@@ -41,6 +42,13 @@ use crate::revoked_nodes::{self, REJOINED_GROUP_PREFIX};
 use crate::stored;
 use crate::token::{ISSUER, ObjectRef, TokenClaims, TokenError, TokenKeys};
 use crate::user_token::{self, UserClaims};
+
+const IMPERSONATE_USER: HeaderName = HeaderName::from_static("impersonate-user");
+const IMPERSONATE_GROUP: HeaderName = HeaderName::from_static("impersonate-group");
+const IMPERSONATE_UID: HeaderName = HeaderName::from_static("impersonate-uid");
+const X_REMOTE_USER: HeaderName = HeaderName::from_static("x-remote-user");
+const X_REMOTE_GROUP: HeaderName = HeaderName::from_static("x-remote-group");
+const X_REMOTE_UID: HeaderName = HeaderName::from_static("x-remote-uid");
 
 /// The start of a WebSocket subprotocol that carries a bearer token in base64url.
 pub const BEARER_PROTOCOL_PREFIX: &str = "base64url.bearer.authorization.k8s.io.";
@@ -680,11 +688,11 @@ pub(crate) fn user_from_certificate(
 
 /// Returns the user from the `X-Remote-*` headers that an authenticating front proxy set.
 fn user_from_front_proxy(headers: &HeaderMap) -> Option<UserInfo> {
-    let name = first_header(headers, "x-remote-user").filter(|name| !name.is_empty())?;
+    let name = first_header(headers, &X_REMOTE_USER).filter(|name| !name.is_empty())?;
     Some(UserInfo {
         name,
-        uid: first_header(headers, "x-remote-uid").unwrap_or_default(),
-        groups: all_headers(headers, "x-remote-group"),
+        uid: first_header(headers, &X_REMOTE_UID).unwrap_or_default(),
+        groups: all_headers(headers, &X_REMOTE_GROUP),
         extra: extra_headers(headers, "x-remote-extra-"),
     })
 }
@@ -692,16 +700,16 @@ fn user_from_front_proxy(headers: &HeaderMap) -> Option<UserInfo> {
 /// Returns the token from `Authorization: Bearer`, or from a WebSocket subprotocol, because browsers cannot
 /// set headers on WebSocket requests. An empty token counts as none, as upstream.
 pub(crate) fn bearer_token(headers: &HeaderMap) -> Option<String> {
-    if let Some(text) = first_header(headers, "authorization") {
+    if let Some(text) = first_header(headers, &AUTHORIZATION) {
         let mut parts = text.trim().splitn(3, ' ');
         if parts.next().is_some_and(|scheme| scheme.eq_ignore_ascii_case("bearer")) {
             return parts.next().filter(|token| !token.is_empty()).map(str::to_owned);
         }
     }
-    if !first_header(headers, "upgrade")?.eq_ignore_ascii_case("websocket") {
+    if !first_header(headers, &UPGRADE)?.eq_ignore_ascii_case("websocket") {
         return None;
     }
-    let lines = all_headers(headers, "sec-websocket-protocol");
+    let lines = all_headers(headers, &SEC_WEBSOCKET_PROTOCOL);
     let protocols = || lines.iter().flat_map(|line| line.split(',')).map(str::trim);
     let mut tokens = protocols().filter_map(|protocol| protocol.strip_prefix(BEARER_PROTOCOL_PREFIX));
     let token = tokens.next().filter(|token| !token.is_empty())?;
@@ -722,9 +730,9 @@ fn impersonate(
     authorizer: &dyn Authorizer,
     request: impl FnOnce() -> Option<RequestAttributes>,
 ) -> Result<Option<UserInfo>, Status> {
-    let name = first_header(headers, "impersonate-user").filter(|name| !name.is_empty());
-    let groups = all_headers(headers, "impersonate-group");
-    let uid = first_header(headers, "impersonate-uid").unwrap_or_default();
+    let name = first_header(headers, &IMPERSONATE_USER).filter(|name| !name.is_empty());
+    let groups = all_headers(headers, &IMPERSONATE_GROUP);
+    let uid = first_header(headers, &IMPERSONATE_UID).unwrap_or_default();
     let extra = extra_headers(headers, "impersonate-extra-");
     let Some(name) = name else {
         if groups.is_empty() && uid.is_empty() && extra.is_empty() {
@@ -815,12 +823,12 @@ fn require_unconstrained(
     Ok(())
 }
 
-fn first_header(headers: &HeaderMap, name: &str) -> Option<String> {
+fn first_header(headers: &HeaderMap, name: &HeaderName) -> Option<String> {
     let value = headers.get(name)?;
     Some(String::from_utf8_lossy(value.as_bytes()).into_owned())
 }
 
-fn all_headers(headers: &HeaderMap, name: &str) -> Vec<String> {
+fn all_headers(headers: &HeaderMap, name: &HeaderName) -> Vec<String> {
     headers.get_all(name).iter().map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned()).collect()
 }
 

@@ -13,6 +13,7 @@ use tenant_outbound::OutboundError;
 
 use super::AggregatedApi;
 use crate::handlers::openapi;
+use crate::pipeline::AUDIT_ID;
 use crate::proxy::{kubelet, reverse_proxy, upgrade};
 use crate::request::context::{ApiRequest, RequestPayload};
 use crate::transport::body::{Response, empty, erase, plain_response};
@@ -135,7 +136,7 @@ fn forwarded_headers(request: &ApiRequest, authority: &str, upgrading: bool) -> 
         }
     };
     set(HOST, authority);
-    set(HeaderName::from_static("audit-id"), &request.request_id);
+    set(AUDIT_ID, &request.request_id);
     if !upgrading {
         set(HeaderName::from_static("x-forwarded-uri"), request.uri.path());
         set(HeaderName::from_static("x-forwarded-host"), authority);
