@@ -25,6 +25,7 @@ mod envtest;
 mod fail_static;
 mod faults;
 mod fleet_key;
+mod flushes;
 mod history;
 mod infrastructure;
 mod join;

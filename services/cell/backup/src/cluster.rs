@@ -1,9 +1,9 @@
-//! The parts of a cell that backups need. The cell implements both traits.
+//! The parts of a cell that backups need. The cell implements the traits.
 
 use std::sync::Arc;
 
 use base_fair_cpu::TenantShare;
-use base_ids::ClusterId;
+use base_ids::{CellId, ClusterId};
 use futures::future::BoxFuture;
 use store_mvcc::Revision;
 use store_raft::RaftGroup;
@@ -49,4 +49,13 @@ pub trait CellReplicas: Send + Sync {
     fn hibernated_with_backup(&self, destination: DestinationId) -> Vec<(ClusterId, Revision)>;
     /// Returns the hibernated clusters whose state is not known to be at `destination`.
     fn hibernated_without_backup(&self, destination: DestinationId) -> Vec<ClusterId>;
+}
+
+/// The other cells, as this one sees them.
+pub trait PeerCells: Send + Sync {
+    /// Returns true if the cell, which may be this one, is reachable over a healthy link and has a working disk.
+    fn is_working(&self, cell: CellId) -> bool;
+    /// Asks a cell to store its queued audit events of a cluster, and waits for that. Does nothing for this cell, or
+    /// for one that is down.
+    fn flush_audit(&self, cell: CellId, cluster: ClusterId) -> BoxFuture<'_, ()>;
 }

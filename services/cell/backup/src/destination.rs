@@ -208,6 +208,7 @@ mod tests {
             options: Default::default(),
             retention_seconds: 60,
             max_bytes_per_cluster: None,
+            flush_interval_seconds: None,
             relay_dedicated_cells: false,
         };
         assert!(matches!(

@@ -4,6 +4,7 @@
 //! [`CellReplicas`] and [`OpenCluster`]. A cluster without new writes costs one comparison, and a hibernated cluster
 //! costs nothing. `restore` writes a past state into a cluster, `recover` creates a lost cluster again, `view` serves
 //! a past state read-only, `changes` lists the timeline, and [`handlers`] implements the manager's requests.
+//! `schedule` decides when to flush.
 //! `destination` selects the object store, `maintenance` handles inactive clusters, and [`audit`] stores audit logs.
 //! `preview` plans a restore without writing it. `history` keeps an old disk from rewinding a backup.
 //! `keys` gets the backup keys from the managers. `jobs` runs all of this under the clusters' shares.
@@ -26,6 +27,7 @@ mod rehearsal;
 mod relay;
 mod restore;
 mod revert;
+mod schedule;
 mod secrets;
 #[cfg(test)]
 mod tests;
@@ -60,9 +62,10 @@ use tokio_util::sync::CancellationToken;
 use self::destination::{Destination, DestinationState};
 use self::jobs::{Job, JobRunner};
 use self::keys::ManagerKeys;
+use self::schedule::{FlushRound, FlushTiming};
 use self::secrets::SecretsFile;
 
-pub use cluster::{CellReplicas, ClusterGuard, OpenCluster};
+pub use cluster::{CellReplicas, ClusterGuard, OpenCluster, PeerCells};
 pub use destination::DestinationId;
 pub use history::HistoryConflict;
 pub use jobs::ShareLookup;
@@ -78,9 +81,12 @@ pub use view::HistoryMount;
 /// Interval between polls for new writes. It is short enough that the event ring buffers do not overflow in
 /// between.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// Time that a change waits so that later changes can share its flush. A backup may lag by 10 s; the
-/// remainder is reserved for the flush itself or for an election.
+/// Time that a change waits so that later changes can share its flush. Unless its flushes are spaced (`schedule`), a
+/// backup may lag by 10 s; the remainder is reserved for the flush itself or for an election.
 const FLUSH_DELAY: Duration = Duration::from_secs(4);
+/// Interval at which writers forget the objects that they have last written. That frees the memory of quiet clusters,
+/// and makes the others notice a damaged key.
+const REREAD_INTERVAL: Duration = Duration::from_secs(600);
 /// Pending bytes that trigger an immediate flush. Changes that are not backed up must fit into the event ring
 /// buffers, where the next leader finds them.
 const FLUSH_THRESHOLD_BYTES: u64 = 2 << 20;
@@ -231,6 +237,7 @@ pub struct BackupOptions {
     pub link: FleetLink,
     pub clock: SharedClock,
     pub shares: ShareLookup,
+    pub peers: Arc<dyn PeerCells>,
     /// Encrypts the fleet's secrets and the clusters' backup keys on the cell's disk.
     pub key_encryption_key: Arc<dyn KeyProvider>,
     /// The clusters that are assigned to the cell at its start.
@@ -261,6 +268,7 @@ pub struct BackupServiceFields {
     clock: SharedClock,
     /// The source of the brake, and of the confidence in `clock`.
     link: FleetLink,
+    peers: Arc<dyn PeerCells>,
     /// Shared by cluster. `None` is the key of work for the whole cell.
     flushes: KeyedLimiter<Option<ClusterId>>,
     jobs: JobRunner,
@@ -298,9 +306,10 @@ pub struct ClusterBackupState {
 
 #[derive(Default)]
 struct FlushSchedule {
-    /// Time since which work has been pending.
-    pending_since: Option<Instant>,
-    /// Time of the oldest change that is not backed up. Unlike `pending_since`, a failed flush keeps it.
+    timing: FlushTiming,
+    /// True if the cluster waits for a flush in order to hibernate.
+    is_awaited: bool,
+    /// Time of the oldest change that is not backed up. Unlike the time in `timing`, a failed flush keeps it.
     behind_since: Option<Instant>,
     /// The destination of the last successful flush.
     flushed_to: Option<DestinationId>,
@@ -325,6 +334,11 @@ impl ClusterBackupState {
     /// Returns true if the last flush has failed.
     pub fn is_failing(&self) -> bool {
         self.schedule.lock().failing
+    }
+
+    /// Makes the next flush read the backup's key, which may have a new generation after an assignment.
+    pub fn reread_key(&self) {
+        self.backlog.forget_manifest();
     }
 
     /// Sets the memory of the whole cluster above which a restore fails, unless it has begun to write.
@@ -352,6 +366,7 @@ impl BackupService {
             link,
             clock,
             shares,
+            peers,
             key_encryption_key,
             hosted,
             local,
@@ -359,6 +374,7 @@ impl BackupService {
         } = options;
         let is_dedicated = link.is_dedicated();
         let shard = link.shard.clone();
+        let audit = audit::AuditService::new(&data_dir, cell, &hosted);
         let (keys, manager_keys) = match local_key {
             Some(key) => (Arc::new(LocalKeys(key)) as Arc<dyn BackupKeySource>, None),
             None => {
@@ -394,10 +410,11 @@ impl BackupService {
             in_other_shard: Mutex::default(),
             clock,
             link,
+            peers,
             flushes: KeyedLimiter::new(MAX_CONCURRENT_FLUSHES_PER_CLUSTER).with_total(max_flushes),
             jobs: JobRunner::new(shares),
             views: view::ViewCache::default(),
-            audit: audit::AuditService::new(&data_dir, cell),
+            audit,
             verifications: Default::default(),
             next_prune_ms: Mutex::default(),
             closed_behind: Mutex::default(),
@@ -497,10 +514,13 @@ impl BackupService {
                     .is_some_and(|id| hosted.backup().schedule.lock().flushed_to != Some(id)))
     }
 
-    /// Returns true if the cluster should not hibernate automatically yet, because a flush is pending.
+    /// Returns true if the cluster should not hibernate automatically yet, because a flush is pending. That flush then
+    /// starts within seconds.
     pub fn delays_hibernation(&self, hosted: &dyn OpenCluster) -> bool {
-        let behind_since = hosted.backup().schedule.lock().behind_since;
-        self.is_behind(hosted) && behind_since.is_none_or(|since| since.elapsed() < MAX_HIBERNATION_DELAY)
+        let is_behind = self.is_behind(hosted);
+        let mut schedule = hosted.backup().schedule.lock();
+        schedule.is_awaited = is_behind;
+        is_behind && schedule.behind_since.is_none_or(|since| since.elapsed() < MAX_HIBERNATION_DELAY)
     }
 
     /// Attempts a final flush before a cluster closes. Changes that it misses are backed up when the cluster
@@ -622,7 +642,11 @@ impl BackupService {
             let flush_guard = hosted.backup().flush_lock.clone().lock_owned().await;
             // If the destination changes from here on, the next poll sees the old ID and flushes again.
             let destination = self.destination_id();
+            if hosted.backup().schedule.lock().flushed_to != destination {
+                hosted.backup().backlog.forget_manifest();
+            }
 
+            let started = Instant::now();
             let id = hosted.id();
             let space = hosted.group().space().clone();
             let backup_state = hosted.backup().clone();
@@ -633,7 +657,10 @@ impl BackupService {
                 let store =
                     store.limited_to(max_bytes).keeping(&backup_state.gate.needed_generations(&space));
                 store.flush(id, &backup_state.backlog, &space, clock.now().as_millisecond())?;
-                backup_state.schedule.lock().flushed_to = destination;
+                let mut schedule = backup_state.schedule.lock();
+                schedule.flushed_to = destination;
+                schedule.timing.flushed_at = Some(started);
+                schedule.is_awaited = false;
                 Ok(())
             });
 
@@ -711,27 +738,33 @@ pub fn run(
         }
         tasks.spawn(maintenance::prune(backups.clone(), cell.clone()));
         tasks.spawn(maintenance::renew_outdated_backups(backups.clone(), cell.clone()));
-        tasks.spawn(audit::run(backups.clone(), tasks.clone()));
+        tasks.spawn(audit::write_spool(backups.clone()));
         tasks.spawn(maintenance::wake_clusters_without_backup(backups.clone(), cell.clone()));
+        let mut next_reread = Instant::now() + REREAD_INTERVAL;
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
             let now = Instant::now();
+            let round = FlushRound::new(&backups, now);
+            let open_clusters = cell.open_clusters();
             backups.views.expire(now);
+            if now >= next_reread {
+                next_reread = now + REREAD_INTERVAL;
+                open_clusters.iter().for_each(|hosted| hosted.backup().reread_key());
+                backups.audit.reread_keys();
+            }
+            audit::start_due_flushes(&backups, &*cell, &round, &tasks);
 
             // A restore that is left over from a time with backups keeps failing until it is abandoned.
-            let open_clusters = cell.open_clusters();
             for hosted in open_clusters.iter().filter(|hosted| restore::claim_resume(hosted.as_ref(), now)) {
                 tasks.spawn(hosted.share().schedule(resume_restore(backups.clone(), hosted.clone())));
             }
             if !backups.is_enabled() {
-                drop(open_clusters);
-                tokio::time::sleep(FLUSH_DELAY).await;
                 continue;
             }
 
             let destination = backups.destination_id();
             let claim = |hosted: &Arc<dyn OpenCluster>| {
-                claim_if_due(hosted.as_ref(), destination, backups.is_in_other_shard(hosted.id()), now)
+                claim_if_due(hosted.as_ref(), destination, backups.is_in_other_shard(hosted.id()), &round)
             };
             for hosted in open_clusters.into_iter().filter(claim) {
                 let share = hosted.share().clone();
@@ -758,14 +791,17 @@ fn claim_if_due(
     hosted: &dyn OpenCluster,
     destination: Option<DestinationId>,
     is_moving: bool,
-    now: Instant,
+    round: &FlushRound<'_>,
 ) -> bool {
+    let now = round.now;
     let backup_state = hosted.backup();
     let space = hosted.group().space();
     let mut schedule = backup_state.schedule.lock();
     if !is_leader(hosted) {
         backup_state.backlog.release();
         schedule.behind_since = None;
+        // If this replica leads again, it does not know how much its predecessor has left.
+        schedule.timing.flushed_at = None;
         return false;
     }
 
@@ -778,19 +814,26 @@ fn claim_if_due(
     schedule.behind_since = pending_bytes.map(|_| schedule.behind_since.unwrap_or(now));
 
     if pending_bytes.is_none() {
-        schedule.pending_since = None;
+        schedule.timing.pending_since = None;
         return false;
     }
 
     // The first flush of a recovered group fences the old group out of the backup.
     let must_fence = is_moved && is_from_later_recovery(space.revision(), Revision(0));
     let is_urgent = !schedule.failing && (must_fence || pending_bytes >= Some(FLUSH_THRESHOLD_BYTES));
-    let is_due = now - *schedule.pending_since.get_or_insert(now) >= FLUSH_DELAY || is_urgent;
+    let may_wait = || {
+        let essential_change = space.last_change_where(tenant_restore::is_essential);
+        !(schedule.failing || schedule.is_awaited || is_moved)
+            && backup_state.backlog.flushed_revision() >= Some(essential_change)
+            && round.is_redundant(hosted)
+    };
+    let is_due = is_urgent || schedule.timing.is_due(now, FLUSH_DELAY, round.interval, may_wait);
     if schedule.busy || is_moving || !is_due {
+        schedule.timing.pending_since.get_or_insert(now);
         return false;
     }
 
-    (schedule.busy, schedule.pending_since) = (true, None);
+    (schedule.busy, schedule.timing.pending_since) = (true, None);
     true
 }
 
@@ -811,7 +854,7 @@ async fn flush_claimed(backups: Arc<BackupService>, hosted: Arc<dyn OpenCluster>
     }
     if outcome.is_ok() {
         // Only the changes since the start of this flush are left.
-        schedule.behind_since = schedule.pending_since;
+        schedule.behind_since = schedule.timing.pending_since;
     }
     (schedule.busy, schedule.failing) = (false, outcome.is_err());
 }

@@ -107,6 +107,17 @@ impl TestCluster {
     }
 }
 
+struct NoPeers;
+
+impl PeerCells for NoPeers {
+    fn is_working(&self, _: CellId) -> bool {
+        false
+    }
+    fn flush_audit(&self, _: CellId, _: ClusterId) -> BoxFuture<'_, ()> {
+        unreachable!("the clusters have one replica")
+    }
+}
+
 fn object_key(number: usize) -> StoreKey {
     StoreKey::new("things", number.to_string())
 }
@@ -129,6 +140,7 @@ fn start() -> (Arc<BackupService>, TestCluster, tempfile::TempDir) {
         link: FleetLink::fixed(identity.unwrap(), FleetSettings::default()),
         clock: SystemClock::shared(),
         shares: Box::new(move |cluster| (cluster == id).then(|| share.clone())),
+        peers: Arc::new(NoPeers),
         key_encryption_key: key.clone(),
         hosted: Vec::new(),
         local: Some(config),

@@ -112,7 +112,7 @@ impl Cell {
         let faults = FaultRecords::open(&config.data_dir)
             .map_err(|source| CellError::FaultRecords { path: config.data_dir.clone(), source })?;
         let clouds = Arc::new(CloudProviders::new(&config.providers, link.clone()));
-        let backups = backup_service(&config, &link, &key_provider, &replicas, &memory, &clock)?;
+        let backups = backup_service(&config, &link, &peers, &key_provider, &replicas, &memory, &clock)?;
         let shared = Arc::new(CellState(Opaque::new(CellFields {
             id: config.id,
             dedicated: link.is_dedicated(),
@@ -277,6 +277,7 @@ impl Cell {
 fn backup_service(
     config: &CellConfig,
     link: &FleetLink,
+    peers: &Arc<PeerNetwork>,
     key_provider: &Arc<dyn KeyProvider>,
     replicas: &ReplicaMap,
     memory: &Arc<MemoryMonitor>,
@@ -297,6 +298,7 @@ fn backup_service(
         link: link.clone(),
         clock: clock.clone(),
         shares: Box::new(move |id| memory.existing_share(id)),
+        peers: peers.clone(),
         key_encryption_key: key_provider.clone(),
         hosted: assignments.iter().map(|assignment| assignment.cluster).collect(),
         local: config.backup.clone(),

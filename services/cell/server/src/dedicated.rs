@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
 use base_ids::ClusterId;
+use cell_backup::audit::SPOOL_DIR;
 use cell_backup::{SAVED_KEYS_DIR, SECRETS_FILE};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
@@ -81,7 +82,7 @@ pub(crate) fn wipe_if_vacated(data_dir: &Path) -> io::Result<()> {
     }
     // An assignment can overtake the marker. Its data must be kept.
     if std::fs::read_dir(data_dir.join("assignments"))?.next().is_none() {
-        for name in ["store", SAVED_KEYS_DIR, SECRETS_FILE, KEY_FILE] {
+        for name in ["store", SPOOL_DIR, SAVED_KEYS_DIR, SECRETS_FILE, KEY_FILE] {
             let path = data_dir.join(name);
             if path.is_dir() {
                 std::fs::remove_dir_all(path)?;

@@ -102,6 +102,7 @@ impl BackupFleet {
             options: self.s3.options(),
             retention_seconds: 3600,
             max_bytes_per_cluster: None,
+            flush_interval_seconds: None,
             relay_dedicated_cells: false,
         };
         self.settings.send_modify(|settings| settings.backup = Some(backup));

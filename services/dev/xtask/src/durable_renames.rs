@@ -8,6 +8,7 @@ const MAX_DISTANCE: usize = 3;
 
 /// Files below `services` whose renames need no sync of their own, each with the reason.
 const EXEMPT: &[(&str, &str)] = &[
+    ("cell/backup/src/audit/spool.rs", "it survives only a crash of the process"),
     ("cell/server/src/assignments.rs", "`change_file` syncs"),
     ("client/cli/src/commands/token_cache.rs", "a cache"),
     ("node/dataplane/src/process.rs", "a socket"),

@@ -193,6 +193,7 @@ mod tests {
             CellAddresses {
                 id: base_ids::CellId::generate(),
                 name: "a".parse().unwrap(),
+                zone: String::new(),
                 rpc: api.clone(),
                 api,
             }

@@ -149,11 +149,14 @@ pub struct FleetSettings {
     pub is_drill: bool,
 }
 
-/// The addresses of a cell's two ports.
+/// The addresses of a cell's two ports, and its zone.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CellAddresses {
     pub id: CellId,
     pub name: Slug,
+    /// Empty if the managers are of release 0.1.0.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub zone: String,
     pub rpc: AdvertisedAddress,
     pub api: AdvertisedAddress,
 }
@@ -227,10 +230,19 @@ pub struct BackupSettings {
     /// The space that one cluster's backup may use. If `None`, 8 GiB.
     #[serde(default)]
     pub max_bytes_per_cluster: Option<u64>,
+    /// The shortest time between two flushes of a cluster that has working replicas in three zones. If `None`,
+    /// [`DEFAULT_FLUSH_INTERVAL_SECONDS`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub flush_interval_seconds: Option<u64>,
     /// If true, dedicated cells get no credentials, and reach their cluster's backup through a manager.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub relay_dedicated_cells: bool,
 }
+
+/// With this interval, a cluster that writes all the time costs about a dollar a month in requests to S3.
+pub const DEFAULT_FLUSH_INTERVAL_SECONDS: u64 = 30;
+/// A new leader needs the unflushed changes in its event history, which covers five minutes.
+pub const MAX_FLUSH_INTERVAL_SECONDS: u64 = 180;
 
 impl BackupSettings {
     /// Returns the fleet's settings with the location of one shard's backups.

@@ -12,7 +12,7 @@ use base_object_store::OpenError;
 use cell_server::DirectoryBackupKey;
 use client_cli::exit::CliError;
 use client_cli::layout::DataDirLayout;
-use fleet_model::fleet::{BackupSettings, ClusterSettings, FleetRole};
+use fleet_model::fleet::{BackupSettings, ClusterSettings, FleetRole, MAX_FLUSH_INTERVAL_SECONDS};
 use fleet_model::shard::ShardName;
 use fleet_model::sign_up::SignUpRules;
 use fleet_model::{AddressRange, HostPort, SecretString};
@@ -167,6 +167,8 @@ pub struct BackupSection {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version_retention: Option<TimeSpan>,
     pub max_size_per_cluster: Option<ByteSize>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub flush_interval: Option<TimeSpan>,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub trust_dedicated_cells: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -186,6 +188,7 @@ impl BackupSection {
             retention,
             version_retention: None,
             max_size_per_cluster: None,
+            flush_interval: None,
             trust_dedicated_cells: false,
             key_file: None,
             kms_plugin: None,
@@ -288,6 +291,7 @@ impl ManagerFile {
         let api = &self.api;
         let clusters = &self.clusters;
         let database = &self.database;
+        let flush_interval = self.backup.as_ref().and_then(|backup| backup.flush_interval);
         let backup_with_shards = self.backup.as_ref().filter(|_| !self.shards.is_empty());
         let mut option_names = self.backup.iter().flat_map(|backup| backup.options.keys());
 
@@ -354,6 +358,10 @@ impl ManagerFile {
                     .as_ref()
                     .is_none_or(|backup| backup.kms_plugin.is_none() || backup.key_file.is_some()),
                 "backup.kmsPlugin needs backup.keyFile, which need not exist",
+            ),
+            (
+                flush_interval.is_none_or(|time| time.seconds <= MAX_FLUSH_INTERVAL_SECONDS),
+                "backup.flushInterval must be at most 3m",
             ),
             (
                 !self.shards.keys().any(ShardName::is_default),
@@ -514,6 +522,7 @@ impl ManagerFile {
                 options: backup.options.clone(),
                 retention_seconds: backup.retention.seconds,
                 max_bytes_per_cluster: backup.max_size_per_cluster.map(|size| size.bytes),
+                flush_interval_seconds: backup.flush_interval.map(|time| time.seconds),
                 relay_dedicated_cells: !backup.trust_dedicated_cells,
             }),
             backup_credentials: self

@@ -14,6 +14,9 @@ pub struct UpArgs {
     /// Number of cells to run, each as a separate process
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=32))]
     pub cells: u8,
+    /// Number of simulated zones over which new cells are spread
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=5))]
+    pub zones: u8,
     /// Maximum number of dedicated cells. One is started when a dedicated or quarantined cluster needs it. An
     /// organization may request a third of them
     #[arg(long, default_value_t = 12, value_name = "NUMBER")]

@@ -48,7 +48,7 @@ pub use images::{ImageCommand, run_image_command};
 use manager::LocalManager;
 use members::{LocalCell, MemberLauncher};
 
-/// The zone of all members.
+/// The zone of all members, except for the shared cells with `--zones`.
 const ZONE: &str = "local";
 
 /// A loopback address whose port the kernel picks.

@@ -139,7 +139,7 @@ impl MemberLauncher<'_> {
                 port.listen = Some(listener.local_addr()?);
                 listeners.push(listener);
             }
-            self.enroll(&file.member(), &name, None, dedicated, listeners).await?;
+            self.enroll(&file.member(), &name, None, Some(cell), listeners).await?;
         }
 
         let path = config_file(&dir, FleetRole::Cell);
@@ -181,7 +181,7 @@ impl MemberLauncher<'_> {
             }
             let previous =
                 self.known.iter().find(|known| known.role == FleetRole::Gateway && known.name == name);
-            self.enroll(&file.member(), &name, previous.map(|previous| previous.id), false, Vec::new())
+            self.enroll(&file.member(), &name, previous.map(|previous| previous.id), None, Vec::new())
                 .await?;
         }
 
@@ -206,10 +206,17 @@ impl MemberLauncher<'_> {
         settings: &MemberSettings,
         name: &Slug,
         id: Option<FleetMemberId>,
-        dedicated: bool,
+        cell: Option<LocalCell<'_>>,
         listeners: Vec<TcpListener>,
     ) -> Result<()> {
-        let token = self.local.manager.create_enrollment_token(settings.role, ZONE, dedicated).await?;
+        let dedicated = matches!(cell, Some(LocalCell::Dedicated { .. }));
+        let zone = match cell {
+            Some(LocalCell::Shared(number)) if self.options.zones > 1 => {
+                format!("{ZONE}-{}", (number - 1) % self.options.zones + 1)
+            }
+            _ => ZONE.to_owned(),
+        };
+        let token = self.local.manager.create_enrollment_token(settings.role, &zone, dedicated).await?;
         let options = JoinOptions {
             managers: settings.managers.clone(),
             token: token.token,

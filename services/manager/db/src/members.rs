@@ -63,6 +63,7 @@ impl FromDbRow for CellAddresses {
         Ok(CellAddresses {
             id: row.get("id")?,
             name: row.get("name")?,
+            zone: row.get("zone")?,
             rpc: address("advertised_rpc", "rpc_address")?,
             api: address("advertised_api", "api_address")?,
         })
@@ -144,7 +145,7 @@ impl ManagerDb {
 
     /// Returns the addresses of the cells that are members, ordered by ID.
     pub async fn cell_addresses(&self) -> Result<Vec<CellAddresses>, DbError> {
-        let select = "SELECT c.id, m.name, c.rpc_address, c.api_address, m.address AS advertised_rpc,
+        let select = "SELECT c.id, m.name, m.zone, c.rpc_address, c.api_address, m.address AS advertised_rpc,
                  m.api_address AS advertised_api
              FROM cells c JOIN fleet_members m ON m.id = c.id ORDER BY c.id";
         self.all(sql(select)).await

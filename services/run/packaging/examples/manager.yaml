@@ -152,6 +152,9 @@ backup:
   #versionRetention: 3d
   # The space that one cluster's backup may use. Default: 8Gi.
   #maxSizePerCluster: 8Gi
+  # The shortest time between two flushes of a healthy cluster with replicas in three zones. The loss of all three loses
+  # the changes of this time. A shorter one causes more paid requests. At most 3m. Default: 30s.
+  #flushInterval: 30s
   # Send the credentials to dedicated cells too. Their backups then continue while no manager runs, but a tenant who
   # takes over such a cell can delete all backups. Default: false.
   #trustDedicatedCells: true

@@ -15,11 +15,12 @@ use std::fmt::Write;
 
 use aws_lc_rs::digest::{Context, SHA256};
 use base_ids::ClusterId;
+use parking_lot::Mutex;
 use store_mvcc::{DecodeError, WireReader, WireWriter};
 
 use self::kept::{BundleCache, KeptEvents};
 use self::shares::{AuditLosses, audit_source};
-use crate::encryption::{EncryptedStore, KeyCache};
+use crate::encryption::{EncryptedStore, KeyCache, WrittenObject};
 use crate::{BackupError, BackupStore};
 
 /// The start of the names of all of the log's objects.
@@ -45,9 +46,20 @@ const MAX_EXPIRED_PER_CALL: u64 = 32;
 /// Maximum number of remembered writers. It is several times the largest number of replicas.
 const MAX_WRITERS: usize = 16;
 
-/// Keeps a tenant's backup key between calls, so that they need no key service.
+/// Keeps a tenant's backup key between calls, so that they need no key service, and the head that was last written, so
+/// that an append need not read it.
 #[derive(Default)]
-pub struct AuditKeyCache(KeyCache);
+pub struct AuditCache {
+    key: KeyCache,
+    head: Mutex<Option<WrittenObject>>,
+}
+
+impl AuditCache {
+    /// Makes the next append read the head and the key again, and frees the head's memory.
+    pub fn forget_head(&self) {
+        *self.head.lock() = None;
+    }
+}
 
 /// Events to append.
 #[derive(Debug, Clone, Copy)]
@@ -148,14 +160,61 @@ impl BackupStore {
     pub fn append_audit(
         &self,
         tenant: ClusterId,
-        key: &AuditKeyCache,
+        cache: &AuditCache,
         batch: AuditBatch<'_>,
         now_ms: i64,
     ) -> Result<(), BackupError> {
-        let opened = self.open_with(tenant, &key.0)?.filter(|(_, manifest)| !manifest.generations.is_empty());
+        let written = cache.head.lock().take();
+        if let Some(written) = written
+            && let Some(written) = self.append_to_written(tenant, written, batch, now_ms)?
+        {
+            *cache.head.lock() = Some(written);
+            return Ok(());
+        }
+
+        let opened =
+            self.open_with(tenant, &cache.key)?.filter(|(_, manifest)| !manifest.generations.is_empty());
         let (store, _) = opened.ok_or(BackupError::Conflict)?;
         let (stored, head) = read_head(&store, now_ms)?;
-        self.advance(&store, stored, head, Some(batch), now_ms).map(drop)
+        // While replicas take turns, a read is cheaper than a write that fails.
+        let is_only_writer = head.writers.first().is_none_or(|(writer, _)| *writer == batch.writer);
+        let (stored, _) = self.advance(&store, stored, head, Some(batch), now_ms)?;
+        *cache.head.lock() = is_only_writer.then(|| store.into_written(stored));
+        Ok(())
+    }
+
+    /// Appends `batch` with a single request, and returns the new head. Returns `None`, and changes nothing, if the head
+    /// is no longer current, or if other objects would have to be written or deleted, which an outdated head must not do.
+    fn append_to_written(
+        &self,
+        tenant: ClusterId,
+        written: WrittenObject,
+        batch: AuditBatch<'_>,
+        now_ms: i64,
+    ) -> Result<Option<WrittenObject>, BackupError> {
+        let (store, stored) = self.reopen_object(tenant, written)?;
+        let Ok(mut head) = AuditHead::decode(&store.decrypt(HEAD_OBJECT, stored.clone())?) else {
+            return Ok(None);
+        };
+        if head.is_full || head.spans_a_day(now_ms) {
+            return Ok(None);
+        }
+
+        head.append(batch, now_ms);
+        let must_expire = head.kept.is_full
+            || head.bytes() > self.max_audit_bytes()
+            || head.due_ms().is_some_and(|due_ms| due_ms <= now_ms);
+        if must_expire {
+            return Ok(None);
+        }
+        match store.replace(HEAD_OBJECT, &head.encode(), Some(&stored)) {
+            Err(BackupError::Conflict) => Ok(None),
+            replaced => Ok(Some(store.into_written(replaced?))),
+        }
+    }
+
+    fn max_audit_bytes(&self) -> u64 {
+        self.retention.bytes / SIZE_LIMIT_DIVISOR
     }
 
     /// Deletes expired events of a tenant that appends none. Returns the time at which to call it again, if any.
@@ -163,7 +222,7 @@ impl BackupStore {
         let Some((store, _)) = self.open(tenant)? else { return Ok(None) };
         let (stored, Some(mut head)) = read(&store, HEAD_OBJECT)? else { return Ok(None) };
         if head.due_ms().is_some_and(|due_ms| due_ms <= now_ms) {
-            head = self.advance(&store, stored, head, None, now_ms)?;
+            head = self.advance(&store, stored, head, None, now_ms)?.1;
         }
         Ok(head.due_ms())
     }
@@ -172,10 +231,10 @@ impl BackupStore {
     pub fn read_audit(
         &self,
         tenant: ClusterId,
-        key: &AuditKeyCache,
+        cache: &AuditCache,
         now_ms: i64,
     ) -> Result<Option<AuditReader<'_>>, BackupError> {
-        let Some((store, _)) = self.open_with(tenant, &key.0)? else { return Ok(None) };
+        let Some((store, _)) = self.open_with(tenant, &cache.key)? else { return Ok(None) };
         let (_, head) = read_head(&store, now_ms)?;
         Ok(Some(AuditReader { store, head, bundle: RefCell::default() }))
     }
@@ -186,7 +245,7 @@ impl BackupStore {
         Ok(read(&store, HEAD_OBJECT)?.1.map_or(0, |head| head.bytes()))
     }
 
-    /// Replaces the head, which was read as `stored`, and returns the new one.
+    /// Replaces the head, which was read as `stored`, and returns the new one, also as it is stored.
     fn advance(
         &self,
         store: &EncryptedStore<'_>,
@@ -194,8 +253,8 @@ impl BackupStore {
         mut head: AuditHead,
         batch: Option<AuditBatch<'_>>,
         now_ms: i64,
-    ) -> Result<AuditHead, BackupError> {
-        if !head.is_full && !head.lines.is_empty() && now_ms - head.first_ms >= DAY_MS {
+    ) -> Result<(Vec<u8>, AuditHead), BackupError> {
+        if !head.is_full && head.spans_a_day(now_ms) {
             // Other writers must agree on the segment's content before it is written.
             head.is_full = true;
             stored = Some(store.replace(HEAD_OBJECT, &head.encode(), stored.as_deref())?);
@@ -234,7 +293,7 @@ impl BackupStore {
             stored = replaced;
             head = next;
         }
-        Ok(head)
+        Ok((stored, head))
     }
 
     /// Removes expired and evicted events from `head`, and stores it in place of `stored`. Returns it as it is stored.
@@ -247,7 +306,7 @@ impl BackupStore {
     ) -> Result<Vec<u8>, BackupError> {
         let expired_from = head.oldest;
         match self.hold.expiry_time_ms(now_ms) {
-            Some(expiry_ms) => head.expire(store, self.retention.bytes / SIZE_LIMIT_DIVISOR, expiry_ms)?,
+            Some(expiry_ms) => head.expire(store, self.max_audit_bytes(), expiry_ms)?,
             None => head.expire(store, u64::MAX, i64::MIN)?,
         }
         let stored = store.replace(HEAD_OBJECT, &head.encode(), stored)?;
@@ -294,6 +353,10 @@ impl AuditHead {
         self.kept.bytes() + self.segment_bytes + self.lines.len() as u64
     }
 
+    fn spans_a_day(&self, now_ms: i64) -> bool {
+        !self.lines.is_empty() && now_ms - self.first_ms >= DAY_MS
+    }
+
     fn due_ms(&self) -> Option<i64> {
         let of_lines = (!self.lines.is_empty()).then_some(self.first_ms + AUDIT_RETENTION_MS);
         let of_segments = (self.oldest < self.number).then_some(self.next_expiry_ms);
@@ -303,7 +366,7 @@ impl AuditHead {
     fn append(&mut self, batch: AuditBatch<'_>, now_ms: i64) {
         if self.writers.iter().any(|&(writer, epoch)| writer == batch.writer && epoch != batch.epoch) {
             self.push_gap(
-                "a replica stopped unexpectedly, and may have lost its last events before that",
+                "a replica stopped unexpectedly, and may have lost the events of its last requests",
                 now_ms,
             );
         }
@@ -459,7 +522,7 @@ mod tests {
         dir: tempfile::TempDir,
         backups: BackupStore,
         tenant: ClusterId,
-        key: AuditKeyCache,
+        cache: AuditCache,
     }
 
     impl TestLog {
@@ -470,11 +533,11 @@ mod tests {
                 Arc::new(FixedKey::from_hex("test", &"01".repeat(32)).unwrap()),
                 RetentionPolicy { age_ms: DAY_MS, bytes: SIZE_LIMIT_DIVISOR * max_bytes as u64 },
             );
-            let log = TestLog { dir, backups, tenant: ClusterId::generate(), key: AuditKeyCache::default() };
+            let log = TestLog { dir, backups, tenant: ClusterId::generate(), cache: AuditCache::default() };
             let early = log.append("", &AuditLosses::default(), 1);
             assert!(matches!(early, Err(BackupError::Conflict)), "there is no backup yet");
 
-            let (mut store, mut manifest) = log.backups.open_or_create(log.tenant, &log.key.0).unwrap();
+            let (mut store, mut manifest) = log.backups.open_or_create(log.tenant, &log.cache.key).unwrap();
             manifest.generations.push(BackupGeneration::default());
             store.commit(&manifest).unwrap();
             drop(store);
@@ -484,14 +547,14 @@ mod tests {
         fn append(&self, lines: &str, dropped: &AuditLosses, epoch: u64) -> Result<(), BackupError> {
             self.backups.append_audit(
                 self.tenant,
-                &self.key,
+                &self.cache,
                 AuditBatch { lines, dropped, writer: 1, epoch },
                 1,
             )
         }
 
         fn reader(&self) -> AuditReader<'_> {
-            self.backups.read_audit(self.tenant, &self.key, 1).unwrap().unwrap()
+            self.backups.read_audit(self.tenant, &self.cache, 1).unwrap().unwrap()
         }
     }
 
@@ -538,6 +601,30 @@ mod tests {
 
         std::fs::write(log.dir.path().join(log.tenant.to_string()).join(HEAD_OBJECT), "altered").unwrap();
         assert!(log.reader().segment(0).unwrap().unwrap().lines.contains(AUDIT_GAP_ANNOTATION));
+    }
+
+    #[test]
+    fn an_outdated_head_neither_hides_events_nor_undoes_a_purge() {
+        let log = TestLog::new(4 * SEGMENT_BYTES);
+        let source = audit_source("people", "ann", "ann", false);
+        let no_losses = AuditLosses::default();
+        log.append(&event(&source, "first"), &no_losses, 1).unwrap();
+
+        let lines = event(&source, "second");
+        let of_other_replica = AuditBatch { lines: &lines, dropped: &no_losses, writer: 2, epoch: 1 };
+        log.backups.append_audit(log.tenant, &AuditCache::default(), of_other_replica, 1).unwrap();
+        log.append(&event(&source, "third"), &no_losses, 1).unwrap();
+        let positions = ["first", "second", "third"].map(|text| find(&log.reader(), text));
+        assert_eq!(positions, [[(0, 0)], [(0, 1)], [(0, 2)]]);
+
+        // After the larger event, the next append would write a segment.
+        for bytes in [1, SEGMENT_BYTES] {
+            let log = TestLog::new(4 * SEGMENT_BYTES);
+            log.append(&event(&source, &"x".repeat(bytes)), &no_losses, 1).unwrap();
+            log.backups.destroy(log.tenant).unwrap();
+            assert!(matches!(log.append(&lines, &no_losses, 1), Err(BackupError::Conflict)));
+            assert!(!log.dir.path().join(log.tenant.to_string()).exists());
+        }
     }
 
     #[test]

@@ -7,27 +7,28 @@
 use parking_lot::Mutex;
 use store_mvcc::{ChangeSet, ExportedEntries, KeySpace, Revision, StoreEvent};
 
-use crate::encryption::KeyCache;
+use crate::encryption::{KeyCache, WrittenObject};
 
 /// Maximum size of the buffered events: several seconds of output of the fastest writer. Above it the events
 /// are dropped, and the backup continues with a new snapshot after a gap. A slow object store must neither
 /// block writes nor exhaust memory.
 const MAX_BYTES: u64 = 128 << 20;
 
-/// Buffers the events of one open key space between flushes. Uses a few hundred bytes while there is nothing
-/// to back up.
+/// Buffers the events of one open key space between flushes, and keeps the manifest that the last flush has written.
+/// Uses a few hundred bytes while it has neither.
 pub struct BackupBacklog {
     is_backed_up: fn(&str) -> bool,
     state: Mutex<BacklogState>,
     pub(crate) key_cache: KeyCache,
 }
 
-#[derive(Debug, Default)]
+#[derive(Default)]
 struct BacklogState {
     changes: ChangeSet,
     bytes: u64,
     /// Revision and digest of the backup after the last flush.
     flushed: Option<(Revision, u64)>,
+    manifest: Option<WrittenObject>,
     rewound_from: Option<Revision>,
 }
 
@@ -77,6 +78,17 @@ impl BackupBacklog {
         *self.state.lock() = BacklogState::default();
     }
 
+    /// Makes the next flush read the manifest and the key again, and frees their memory. Without this, a flush notices
+    /// a change of the manifest, but not one of the key.
+    pub fn forget_manifest(&self) {
+        self.state.lock().manifest = None;
+    }
+
+    /// Returns the revision that the backup had after the last flush.
+    pub fn flushed_revision(&self) -> Option<Revision> {
+        self.state.lock().flushed.map(|(revision, _)| revision)
+    }
+
     /// Confirms that the Raft group has lost data, so that the backup continues from the current state. Call
     /// it after [`crate::BackupError::Ahead`] if, after a linearizable read, the key space is still behind
     /// `revision`, and after [`crate::BackupError::Diverged`]. The backup then has some revisions twice.
@@ -92,9 +104,17 @@ impl BackupBacklog {
         FlushInput { changes: state.changes.clone(), entries, flushed: state.flushed, rewound_from }
     }
 
-    pub(crate) fn mark_flushed(&self, revision: Revision, digest: u64) {
+    /// Returns the manifest of the last flush, if there are new events. Otherwise the next flush might commit nothing,
+    /// and so would not notice that the manifest has changed.
+    pub(crate) fn take_manifest(&self) -> Option<WrittenObject> {
+        let mut state = self.state.lock();
+        state.manifest.take().filter(|_| !state.changes.events.is_empty())
+    }
+
+    pub(crate) fn mark_flushed(&self, revision: Revision, digest: u64, manifest: Option<WrittenObject>) {
         let mut state = self.state.lock();
         state.flushed = Some((revision, digest));
+        state.manifest = manifest;
         state.drop_through(revision);
     }
 }

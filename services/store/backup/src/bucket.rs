@@ -5,10 +5,11 @@
 //!
 //! Not here: URLs, credentials, timeouts and retries (`base-object-store`).
 
-use std::collections::VecDeque;
+use std::collections::{HashMap, VecDeque};
 use std::io;
 use std::sync::Arc;
 
+use aws_lc_rs::digest::{Digest, SHA256, digest};
 use base_ids::ClusterId;
 use base_object_store::CheckError;
 use bytes::Bytes;
@@ -26,6 +27,8 @@ use crate::{ObjectStore, PutCondition};
 /// Number of objects whose version is remembered. A flush reads the manifest and the key, and then replaces
 /// the manifest.
 const MAX_KNOWN_VERSIONS: usize = 2;
+/// Number of written versions at which all are forgotten. Each active cluster has two.
+const MAX_WRITTEN_VERSIONS: usize = 1 << 15;
 
 /// The connection to a bucket. Clones share it.
 #[derive(Debug, Clone)]
@@ -34,6 +37,8 @@ pub struct Bucket {
     runtime: Handle,
     /// Set once the bucket has passed [`base_object_store::check`]. Nothing is written before that.
     checked: Arc<OnceCell<()>>,
+    /// The last conditional write of each object, so that a later operation can replace it without reading it.
+    written_versions: Arc<Mutex<HashMap<Path, (Digest, UpdateVersion)>>>,
 }
 
 /// An [`ObjectStore`] for one operation on a [`Bucket`]. Do not call it from an asynchronous task.
@@ -50,12 +55,28 @@ pub struct BucketStore {
 impl Bucket {
     /// Wraps a client from [`base_object_store::open`], without sending a request.
     pub fn new(client: Arc<dyn object_store::ObjectStore>, runtime: Handle) -> Bucket {
-        Bucket { client, runtime, checked: Arc::default() }
+        Bucket { client, runtime, checked: Arc::default(), written_versions: Arc::default() }
     }
 
     /// Returns a store whose calls fail as soon as `cancel` is canceled.
     pub fn store(&self, cancel: CancellationToken) -> BucketStore {
         BucketStore { bucket: self.clone(), cancel, known_versions: Mutex::default() }
+    }
+
+    fn record_write(&self, path: Path, content: &[u8], version: UpdateVersion) {
+        let hash = digest(&SHA256, content);
+        let mut versions = self.written_versions.lock();
+        if versions.len() >= MAX_WRITTEN_VERSIONS {
+            versions.clear();
+        }
+        versions.insert(path, (hash, version));
+    }
+
+    /// Returns the version with which this process has written `content`. It is forgotten, because the caller either
+    /// replaces it or finds it outdated.
+    fn take_written_version(&self, path: &Path, content: &[u8]) -> Option<UpdateVersion> {
+        let (hash, version) = self.written_versions.lock().remove(path)?;
+        (hash.as_ref() == digest(&SHA256, content).as_ref()).then_some(version)
     }
 }
 
@@ -91,8 +112,8 @@ impl BucketStore {
         let known = self.known_versions.lock().iter().find_map(|(known_path, known_content, version)| {
             (known_path == path && known_content == content).then(|| version.clone())
         });
-        if known.is_some() {
-            return Ok(known);
+        if let Some(version) = known.or_else(|| self.bucket.take_written_version(path, content)) {
+            return Ok(Some(version));
         }
         Ok(self.read(path).await?.filter(|(current, _)| current == content).map(|(_, version)| version))
     }
@@ -150,8 +171,17 @@ impl ObjectStore for BucketStore {
             };
             let is_conditional = mode != PutMode::Overwrite;
             match client.put_opts(&path, bytes.to_vec().into(), mode.into()).await {
-                Ok(_) => Ok(true),
+                Ok(written) => {
+                    if is_conditional {
+                        self.bucket.record_write(path, bytes, written.into());
+                    }
+                    Ok(true)
+                }
                 Err(Error::AlreadyExists { .. } | Error::Precondition { .. }) if is_conditional => Ok(false),
+                // Some servers respond in this way if the object to replace was deleted.
+                Err(Error::NotFound { .. }) if matches!(condition, PutCondition::Matches(_)) => {
+                    self.confirm_bucket_exists(&path).await.map(|()| false)
+                }
                 Err(error) => Err(to_io_error(error)),
             }
         })

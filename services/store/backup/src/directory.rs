@@ -129,6 +129,10 @@ impl ObjectStore for DirectoryStore {
                 store.check_free_space(bytes.len())?;
             }
 
+            // A writer that has missed a purge must not bring back the directory.
+            if expected.is_some() && store.ignore_not_found(fs::metadata(directory))?.is_none() {
+                return Ok(false);
+            }
             match fs::DirBuilder::new().mode(0o700).create(directory) {
                 Ok(()) => File::open(&store.root)?.sync_all()?,
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}

@@ -28,7 +28,8 @@ const MAX_PLAINTEXT_BYTES: u32 = 256 << 20;
 pub(crate) struct EncryptedStore<'a> {
     objects: &'a dyn ObjectStore,
     tenant: ClusterId,
-    /// The key generations, newest first. There is at least one.
+    key: BackupKey,
+    /// The generations of `key`, newest first. There is at least one.
     keys: Vec<RandomizedNonceKey>,
     /// The encrypted manifest as it was read. A commit replaces it by compare-and-swap.
     encrypted_manifest: Option<Vec<u8>>,
@@ -38,6 +39,13 @@ pub(crate) struct EncryptedStore<'a> {
 /// key, and works during its outage.
 #[derive(Default)]
 pub(crate) struct KeyCache(Mutex<Option<(Vec<u8>, BackupKey)>>);
+
+/// An object as its writer has last stored it, with the key. The writer's next compare-and-swap shows whether it is still
+/// current, so neither has to be read again.
+pub(crate) struct WrittenObject {
+    key: BackupKey,
+    stored: Vec<u8>,
+}
 
 impl BackupStore {
     /// Checks which key-encryption key is currently the newest. Call it before [`BackupStore::rewrap`].
@@ -109,12 +117,25 @@ impl BackupStore {
         }
     }
 
-    fn open_with_key(
+    /// Opens a backup without a request, assuming that `manifest` is still its manifest.
+    pub(crate) fn reopen(
         &self,
         tenant: ClusterId,
-        key: &[u8],
-        encrypted_manifest: Option<Vec<u8>>,
+        manifest: WrittenObject,
     ) -> Result<(EncryptedStore<'_>, BackupManifest), BackupError> {
+        self.open_with_key(tenant, &manifest.key, Some(manifest.stored))
+    }
+
+    /// Returns a store with the key of `object` that cannot commit, and `object` as it was stored.
+    pub(crate) fn reopen_object(
+        &self,
+        tenant: ClusterId,
+        object: WrittenObject,
+    ) -> Result<(EncryptedStore<'_>, Vec<u8>), BackupError> {
+        Ok((self.encrypted_store(tenant, &object.key)?, object.stored))
+    }
+
+    fn encrypted_store(&self, tenant: ClusterId, key: &BackupKey) -> Result<EncryptedStore<'_>, BackupError> {
         let keys: Option<Vec<RandomizedNonceKey>> = key
             .chunks(KEY_GENERATION_BYTES)
             .map(|generation| RandomizedNonceKey::new(&AES_256_GCM_SIV, generation).ok())
@@ -122,8 +143,22 @@ impl BackupStore {
         let keys = keys
             .filter(|keys| !keys.is_empty())
             .ok_or_else(|| BackupError::damaged(KEY_OBJECT, "is not a valid key"))?;
-        let store = EncryptedStore { objects: &*self.objects, tenant, keys, encrypted_manifest };
+        Ok(EncryptedStore {
+            objects: &*self.objects,
+            tenant,
+            key: key.clone(),
+            keys,
+            encrypted_manifest: None,
+        })
+    }
 
+    fn open_with_key(
+        &self,
+        tenant: ClusterId,
+        key: &BackupKey,
+        encrypted_manifest: Option<Vec<u8>>,
+    ) -> Result<(EncryptedStore<'_>, BackupManifest), BackupError> {
+        let store = EncryptedStore { encrypted_manifest, ..self.encrypted_store(tenant, key)? };
         let manifest = match &store.encrypted_manifest {
             Some(bytes) => BackupManifest::decode(&store.decrypt(MANIFEST_OBJECT, bytes.clone())?)
                 .map_err(|_| BackupError::damaged(MANIFEST_OBJECT, "cannot be decoded"))?,
@@ -219,6 +254,22 @@ impl EncryptedStore<'_> {
         }
         self.encrypted_manifest = Some(encrypted);
         Ok(())
+    }
+
+    /// Returns true if the manifest was deleted since it was read or written.
+    pub(crate) fn has_lost_manifest(&self) -> bool {
+        matches!(self.get_encrypted(MANIFEST_OBJECT), Ok(None))
+    }
+
+    /// Keeps the manifest for [`BackupStore::reopen`].
+    pub(crate) fn into_written_manifest(mut self) -> Option<WrittenObject> {
+        let stored = self.encrypted_manifest.take()?;
+        Some(self.into_written(stored))
+    }
+
+    /// Keeps the result of [`EncryptedStore::replace`] for [`BackupStore::reopen_object`].
+    pub(crate) fn into_written(self, stored: Vec<u8>) -> WrittenObject {
+        WrittenObject { key: self.key, stored }
     }
 
     pub(crate) fn list(&self) -> Result<Vec<String>, BackupError> {

@@ -15,7 +15,7 @@ pub enum PutCondition<'a> {
     Any,
     /// `If-None-Match: *`
     Absent,
-    /// `If-Match`, expressed as the content that was read.
+    /// `If-Match`, expressed as the content that was read or written.
     Matches(&'a [u8]),
 }
 

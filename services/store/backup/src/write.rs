@@ -1,8 +1,8 @@
 //! Appends changes to a backup and deletes expired generations.
 //!
-//! Every flush starts by reading the manifest and ends by replacing it, so a new leader, a restart and a
-//! regular flush all take the same code path. New objects take effect only with that commit. A crash before
-//! it leaves only unreferenced objects.
+//! Every flush continues a manifest and ends by replacing it. New objects take effect only with that commit. A crash
+//! before it leaves only unreferenced objects. A regular flush continues the manifest that it has last written. If
+//! that is no longer current, the commit fails, and the flush starts over by reading it, as a new leader does.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -46,7 +46,29 @@ impl BackupStore {
         space: &KeySpace,
         now_ms: i64,
     ) -> Result<Revision, BackupError> {
-        let (store, original_manifest) = self.open_or_create(tenant, &backlog.key_cache)?;
+        if let Some(manifest) = backlog.take_manifest() {
+            match self.continue_manifest(tenant, self.reopen(tenant, manifest)?, backlog, space, now_ms) {
+                Err(BackupError::Conflict) => {}
+                outcome => return outcome,
+            }
+        }
+        self.continue_manifest(
+            tenant,
+            self.open_or_create(tenant, &backlog.key_cache)?,
+            backlog,
+            space,
+            now_ms,
+        )
+    }
+
+    fn continue_manifest(
+        &self,
+        tenant: ClusterId,
+        (store, original_manifest): (EncryptedStore<'_>, BackupManifest),
+        backlog: &BackupBacklog,
+        space: &KeySpace,
+        now_ms: i64,
+    ) -> Result<Revision, BackupError> {
         let input = backlog.capture(space);
         let mut flush = PendingFlush {
             store,
@@ -56,20 +78,24 @@ impl BackupStore {
             is_clock_checked: self.hold.unconfirmed_ms.is_some(),
         };
         if let Err(error) = flush.write(&input, self.retention) {
-            // Delete the new objects, or every retry would use more of a nearly full store. `prune` removes
-            // any that remain.
-            let _ = flush.written.iter().try_for_each(|name| flush.store.delete(name));
+            // Otherwise every retry would use more of a nearly full store.
+            flush.delete_written();
             return Err(error);
         }
         if flush.manifest != original_manifest {
-            flush.store.commit(&flush.manifest)?;
+            flush.commit()?;
         }
-        backlog.mark_flushed(input.changes.through, flush.manifest.digest);
+        backlog.mark_flushed(
+            input.changes.through,
+            flush.manifest.digest,
+            flush.store.into_written_manifest(),
+        );
         if self
             .hold
             .expiry_time_ms(now_ms)
             .is_some_and(|ms| flush.manifest.expired_count(self.retention, ms) > 0)
         {
+            backlog.forget_manifest();
             self.prune(tenant, now_ms)?;
         }
         Ok(input.changes.through)
@@ -165,6 +191,24 @@ impl PendingFlush<'_> {
         self.spill_tail(&mut generation, MAX_TAIL_BYTES)?;
         self.manifest.generations.push(generation);
         Ok(())
+    }
+
+    fn commit(&mut self) -> Result<(), BackupError> {
+        let outcome = self.store.commit(&self.manifest);
+        // Objects in an emptied store would make the next backup look damaged. In all other cases they stay, because a
+        // commit that seems to have failed may have taken effect.
+        if matches!(outcome, Err(BackupError::Conflict))
+            && !self.written.is_empty()
+            && self.store.has_lost_manifest()
+        {
+            self.delete_written();
+        }
+        outcome
+    }
+
+    /// Deletes the new objects. `prune` removes any that remain.
+    fn delete_written(&self) {
+        let _ = self.written.iter().try_for_each(|name| self.store.delete(name));
     }
 
     /// Returns the start of a new generation if the log that ends at `last` cannot be continued.

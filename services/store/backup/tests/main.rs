@@ -11,8 +11,8 @@ use dev_testkit::S3Server;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use store_backup::{
-    BackupBacklog, BackupError, BackupKey, BackupKeySource, BackupStore, Bucket, DirectoryStore, ObjectStore,
-    PruningHold, PutCondition, RestorePoint, RetentionPolicy,
+    AuditBatch, AuditCache, AuditLosses, BackupBacklog, BackupError, BackupKey, BackupKeySource, BackupStore,
+    Bucket, DirectoryStore, ObjectStore, PruningHold, PutCondition, RestorePoint, RetentionPolicy,
 };
 use store_mvcc::{
     EntryMap, KeyPrecondition, KeySpace, KeySpaceLimits, Revision, StoreKey, StoredValue, Term, WriteCommand,
@@ -43,6 +43,7 @@ const SUITE: &[fn(&Backend)] = &[
     history_expires_by_age_and_size_but_latest_state_is_retained,
     the_last_state_with_a_key_is_found_across_generations,
     a_put_happens_only_if_its_condition_holds,
+    a_flush_notices_that_its_manifest_was_replaced_or_deleted,
     a_size_limit_removes_the_oldest_points_first,
     destroy_removes_only_one_tenant,
 ];
@@ -156,7 +157,9 @@ impl TestFixture {
         self.write(StoreKey::new("things", name), Some(body));
     }
 
+    /// Flushes as a leader does regularly, which collects the events first.
     fn flush(&self) -> Result<Revision, BackupError> {
+        self.backlog.collect(&self.space);
         self.backups.flush(self.tenant, &self.backlog, &self.space, self.now_ms)
     }
 
@@ -532,6 +535,8 @@ fn a_new_key_generation_keeps_old_points_and_locks_out_the_old_key(backend: &Bac
     let mut fixture = TestFixture::filled(backend);
     let old_key = fixture.backup_key();
     fixture.set_backup_key(&[vec![7; 32], old_key.clone()].concat());
+    // A cell does this for each assignment, which follows the new generation.
+    fixture.backlog.forget_manifest();
     fixture.put("a", "after the new generation");
     fixture.flush().unwrap();
     assert_eq!(fixture.windows(), [(1, 5)]);
@@ -630,6 +635,33 @@ fn a_put_happens_only_if_its_condition_holds(backend: &Backend) {
     assert_eq!(fixture.bucket(0).get(fixture.tenant, "one").unwrap().unwrap(), b"3");
 }
 
+fn a_flush_notices_that_its_manifest_was_replaced_or_deleted(backend: &Backend) {
+    let mut fixture = TestFixture::filled(backend);
+    let bucket = fixture.bucket(0);
+    let tenant = fixture.tenant;
+    let older_manifest = bucket.get(tenant, "manifest").unwrap().unwrap();
+
+    for (case, body) in [("small", "x".to_owned()), ("with a segment", "x".repeat(50_000))] {
+        let mut assert_continues = |change: &dyn Fn(&TestFixture)| {
+            fixture.put("before", case);
+            change(&fixture);
+            fixture.put("after", &body);
+            fixture.flush().unwrap();
+            assert_eq!(fixture.read(RestorePoint::Latest), fixture.current_state(), "{case}");
+        };
+        assert_continues(&|fixture| {
+            let of_follower = BackupBacklog::new(is_backed_up);
+            fixture.backups.flush(tenant, &of_follower, &fixture.space, fixture.now_ms).unwrap();
+        });
+        if case == "small" {
+            assert_continues(&|_| {
+                assert!(bucket.put(tenant, "manifest", &older_manifest, PutCondition::Any).unwrap())
+            });
+        }
+        assert_continues(&|fixture| fixture.backups.destroy(tenant).unwrap());
+    }
+}
+
 fn a_size_limit_removes_the_oldest_points_first(backend: &Backend) {
     const LIMIT: u64 = 20_000;
     let mut fixture = TestFixture::new(backend, RetentionPolicy { bytes: LIMIT, ..FOREVER });
@@ -704,12 +736,31 @@ fn a_bucket_is_used_sparingly_and_is_never_absent_when_it_is_unreachable() {
     let runtime = Runtime::new().unwrap();
     let bucket = open_bucket(&s3, &s3.url(), &runtime);
     let mut fixture = TestFixture::filled(&Backend::Bucket(bucket.clone()));
-    let earlier_requests = s3.requests().len();
-    fixture.put("b", "small");
-    fixture.flush().unwrap();
-    let requests = s3.requests().split_off(earlier_requests).join(", ");
     let prefix = format!("/backups/fleet/{}/", fixture.tenant);
-    assert_eq!(requests.replace(&prefix, ""), "GET manifest, GET key, PUT manifest");
+    let requests_of = |work: &mut dyn FnMut()| {
+        let earlier_requests = s3.requests().len();
+        work();
+        s3.requests().split_off(earlier_requests).join(", ").replace(&prefix, "")
+    };
+    for (is_forgotten, expected) in [(false, "PUT manifest"), (true, "GET manifest, GET key, PUT manifest")] {
+        // Each flush of a cell is an operation of its own.
+        fixture.reopen(fixture.bucket(0), FOREVER);
+        if is_forgotten {
+            fixture.backlog.forget_manifest();
+        }
+        fixture.put("b", "small");
+        assert_eq!(requests_of(&mut || _ = fixture.flush().unwrap()), expected);
+    }
+
+    let cache = AuditCache::default();
+    let lines = "source\t{\"annotations\":{}}\n";
+    let batch = AuditBatch { lines, dropped: &AuditLosses::default(), writer: 1, epoch: 1 };
+    let mut append = || {
+        fixture.reopen(fixture.bucket(0), FOREVER);
+        fixture.backups.append_audit(fixture.tenant, &cache, batch, 1).unwrap();
+    };
+    append();
+    assert_eq!(requests_of(&mut append), "PUT audit.head");
 
     // The second writer's condition holds for the version that it has read, but not at the server.
     let [first, second] = [(); 2].map(|()| fixture.bucket(0));

@@ -10,6 +10,7 @@
 
 use std::fmt;
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use aws_lc_rs::aead::{AES_256_GCM_SIV, Aad, NONCE_LEN, Nonce, RandomizedNonceKey};
@@ -50,6 +51,23 @@ pub struct UnwrappedKey {
     pub stale: bool,
 }
 
+/// A replica's data key, for short-lived data that a higher layer stores beside the replica. That data becomes
+/// unreadable when the replica is deleted, and when a rotation of its key ends.
+#[derive(Clone)]
+pub struct DataKey(pub(crate) Arc<ReplicaCipher>);
+
+impl DataKey {
+    /// Encrypts and authenticates `bytes` from `start` on, in place.
+    pub fn encrypt(&self, start: usize, bytes: &mut Vec<u8>) {
+        self.0.encrypt(EncryptionContext::External, start, bytes);
+    }
+
+    /// Decrypts in place and returns the plaintext, or `None` if the data was altered or has another key.
+    pub fn decrypt<'a>(&self, ciphertext: &'a mut [u8]) -> Option<&'a mut [u8]> {
+        self.0.decrypt(EncryptionContext::External, ciphertext)
+    }
+}
+
 /// Encrypts and decrypts one replica's data on disk.
 pub(crate) struct ReplicaCipher {
     tenant: ClusterId,
@@ -86,6 +104,8 @@ pub(crate) enum EncryptionContext {
     Part(u64),
     /// The hibernation stub of a group whose log ended at this position.
     HibernationStub(LogPosition),
+    /// Data that a higher layer stores itself (see [`DataKey`]).
+    External,
     /// Chunk `number` of the checkpoint at `applied`. The last chunk is marked, so that truncation is
     /// detected.
     Checkpoint {
@@ -171,6 +191,7 @@ impl ReplicaCipher {
                 writer.varint(end.term);
                 writer.varint(end.index);
             }
+            EncryptionContext::External => writer.byte(10),
             EncryptionContext::Entry(position) => {
                 writer.byte(0);
                 writer.varint(position.term);

@@ -15,7 +15,7 @@ use tokio::sync::watch;
 
 use crate::member::RaftMember;
 use crate::membership::{GroupMembers, MembershipError};
-use crate::{ReplicaProgress, WriteError};
+use crate::{DataKey, ReplicaProgress, WriteError};
 
 /// Maximum entries deleted by one command of [`RaftGroup::delete_expired`], so that a burst of expiring
 /// Events does not become one huge log entry.
@@ -147,6 +147,17 @@ impl RaftGroup {
     /// Returns this replica's leader and how far it has applied the log, or `None` if it has no peers.
     pub fn progress(&self) -> Option<ReplicaProgress> {
         self.raft_member().ok()?.progress()
+    }
+
+    /// Returns the cells of the voters that keep up with the log, as far as this replica knows. Only a leader knows
+    /// that a follower fails, and a follower without a leader returns none.
+    pub fn working_voters(&self) -> Vec<CellId> {
+        self.raft_member().map(RaftMember::working_voters).unwrap_or_default()
+    }
+
+    /// Returns the replica's data key, or `None` if it stores nothing or is not encrypted.
+    pub fn data_key(&self) -> Option<DataKey> {
+        self.raft_member().ok()?.replica.cipher.clone().map(DataKey)
     }
 
     /// Returns the cells that have a replica, including this one, and the assigned cells that have none yet.

@@ -441,7 +441,7 @@ impl RaftHost {
 
         for (index, (term, payload)) in (0..).zip(payloads).filter(|(index, _)| *index >= first_index) {
             let position = LogPosition { term, index };
-            let record = codec::encode_record(replica.cipher.as_ref(), position, &payload);
+            let record = codec::encode_record(replica.cipher.as_deref(), position, &payload);
             replica
                 .apply_initial_entry(position, payload)
                 .map_err(|rejected| bootstrap_error(rejected.into()))?;

@@ -59,7 +59,7 @@ mod types;
 
 pub use comparison::{ComparisonMode, Divergence};
 pub use digests::DivergenceVerdict;
-pub use encryption::{KeyProvider, UnwrappedKey};
+pub use encryption::{DataKey, KeyProvider, UnwrappedKey};
 pub use error::{HostError, WriteError};
 pub use group::RaftGroup;
 pub use host::{HostConfig, RaftHost, ShareProvider, destroy_set_aside};

@@ -125,7 +125,7 @@ impl OfflineHost {
             applied_term: applied.term,
             applied_index: applied.index,
             voters: membership.voter_ids().filter_map(|voter| replica.cell_of(voter)).collect(),
-            data_keys: replica.cipher.as_ref().map_or(0, |cipher| cipher.keys().len() / KEY_BYTES),
+            data_keys: replica.cipher.as_deref().map_or(0, |cipher| cipher.keys().len() / KEY_BYTES),
         })
     }
 }

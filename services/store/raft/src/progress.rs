@@ -28,6 +28,18 @@ impl RaftMember {
         *known = (*known).max(Some(newest));
     }
 
+    /// See [`crate::RaftGroup::working_voters`].
+    pub(crate) fn working_voters(&self) -> Vec<CellId> {
+        if self.progress().is_some_and(|progress| progress.leader.is_none()) {
+            return Vec::new();
+        }
+        // The failures that a former leader has recorded are never cleared.
+        let failed = if self.leader_term().is_some() { self.links.followers.failed() } else { Vec::new() };
+        let mut voters = self.members().voters;
+        voters.retain(|cell| !failed.iter().any(|replica| self.replica.cell_of(*replica) == Some(*cell)));
+        voters
+    }
+
     /// See [`crate::RaftGroup::progress`].
     pub(crate) fn progress(&self) -> Option<ReplicaProgress> {
         if !self.has_peers() {

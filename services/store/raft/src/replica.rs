@@ -52,7 +52,7 @@ pub(crate) struct LocalReplica {
     pub(crate) log: WriteAheadLog,
     pub(crate) checkpoints: CheckpointStore,
     /// `None` on a host without encryption.
-    pub(crate) cipher: Option<ReplicaCipher>,
+    pub(crate) cipher: Option<Arc<ReplicaCipher>>,
     /// `None` on a host that does not charge its tenants.
     pub(crate) share: Option<TenantShare>,
     /// See [`crate::HostConfig::broken_read_rule`].
@@ -156,7 +156,7 @@ impl LocalReplica {
             space: Arc::new(KeySpace::new(limits)),
             log,
             checkpoints,
-            cipher,
+            cipher: cipher.map(Arc::new),
             share: None,
             broken_read_rule: None,
             published_term: AtomicU64::new(0),
@@ -204,7 +204,7 @@ impl LocalReplica {
         let mut replica = LocalReplica::empty(tenant, id, limits, log, checkpoints, cipher);
 
         let account = share.as_ref().map(TenantShare::memory);
-        let restored = replica.checkpoints.restore(tenant, replica.cipher.as_ref(), limits, account)?;
+        let restored = replica.checkpoints.restore(tenant, replica.cipher.as_deref(), limits, account)?;
         if let Some((saved, space)) = restored {
             replica.space = Arc::new(space);
             let progress = replica.progress.get_mut();
@@ -260,7 +260,7 @@ impl LocalReplica {
 
             for record in self.log.read(self.group, next_index..batch_end)? {
                 let index = record.position.index;
-                let entry = codec::decode_record(self.cipher.as_ref(), record).map_err(|error| {
+                let entry = codec::decode_record(self.cipher.as_deref(), record).map_err(|error| {
                     HostError::Entry { tenant: self.tenant, index, reason: error.to_string() }
                 })?;
                 self.apply_locked(&self.applying.lock(), &entry);
@@ -582,7 +582,8 @@ impl LocalReplica {
     /// Reads the checkpoint from disk. If it is unreadable, rewrites it from memory first. Blocks.
     pub(crate) fn read_checkpoint(&self) -> io::Result<Checkpoint> {
         let read = || {
-            let loaded = self.with_files_locked(|| self.checkpoints.load(self.tenant, self.cipher.as_ref()));
+            let loaded =
+                self.with_files_locked(|| self.checkpoints.load(self.tenant, self.cipher.as_deref()));
             loaded.map_err(io::Error::other)?.ok_or_else(|| io::Error::from(io::ErrorKind::NotFound))
         };
         read().or_else(|error| {
@@ -639,7 +640,14 @@ impl LocalReplica {
             image.drop_history();
         }
         let save = || {
-            self.checkpoints.save_image(self.cipher.as_ref(), self.tenant, applied, &membership, &image, mode)
+            self.checkpoints.save_image(
+                self.cipher.as_deref(),
+                self.tenant,
+                applied,
+                &membership,
+                &image,
+                mode,
+            )
         };
         let saved =
             save().or_else(|error| if disk_is_full { self.log.with_reserve(save) } else { Err(error) });
@@ -680,7 +688,7 @@ impl LocalReplica {
         }
         let _applying = self.lock_for_generation(generation)?;
 
-        let save = || self.checkpoints.save(self.cipher.as_ref(), self.tenant, checkpoint);
+        let save = || self.checkpoints.save(self.cipher.as_deref(), self.tenant, checkpoint);
         save().or_else(
             |error| if self.log.is_accepting() { Err(error) } else { self.log.with_reserve(save) },
         )?;

@@ -64,7 +64,7 @@ impl LogStore {
         }
         release_woken_tasks();
         let record = log.read(*group, index..index + 1).map_err(LogError::into_io)?.pop();
-        record.map(|record| decode(cipher.as_ref(), record).map_err(io::Error::other)).transpose()
+        record.map(|record| decode(cipher.as_deref(), record).map_err(io::Error::other)).transpose()
     }
 }
 
@@ -101,7 +101,7 @@ impl RaftLogReader<RaftTypes> for LogStore {
         }
         release_woken_tasks();
         let records = self.replica.log.read(self.replica.group, from..to).map_err(LogError::into_io)?;
-        let cipher = self.replica.cipher.as_ref();
+        let cipher = self.replica.cipher.as_deref();
         records
             .into_iter()
             .map(|record| codec::decode_record(cipher, record).map_err(io::Error::other))
@@ -214,7 +214,7 @@ impl RaftLogStorage<RaftTypes> for LogStore {
             .iter()
             .map(|entry| {
                 let _account = self.replica.space.memory().map(base_memory::MemoryAccount::enter);
-                let cipher = self.replica.cipher.as_ref();
+                let cipher = self.replica.cipher.as_deref();
                 LogChange::Append(codec::encode_record(cipher, position(&entry.log_id), &entry.payload))
             })
             .collect();

@@ -30,6 +30,12 @@ pub fn is_backed_up(collection: &str) -> bool {
     !matches!(collection, "leases" | "_idle")
 }
 
+/// Returns true for the backed-up collections whose changes must not wait for a regular flush: the private keys, the
+/// cloud ledger and the control plane's other records. No client could write them again after a recovery.
+pub fn is_essential(collection: &str) -> bool {
+    is_internal(collection) && is_backed_up(collection) && collection != "_nodeports"
+}
+
 /// Returns true for the collections that the API does not expose.
 fn is_internal(collection: &str) -> bool {
     collection.starts_with('_')

@@ -9,20 +9,26 @@ use std::time::{Duration, Instant};
 
 use base_clock::Timestamp;
 use base_ids::ClusterId;
+use fleet_model::fleet::MAX_FLUSH_INTERVAL_SECONDS;
+use futures::future::join_all;
 use serde::Deserialize;
 use store_backup::{AuditReader, BackupError, BackupStore, TimedRevision};
 use tenant_apiserver::{ORIGIN_ANNOTATION, REVISION_ANNOTATION};
 
+use super::FLUSH_TIMEOUT;
 use super::restores::RESTORE_URI;
-use super::{FLUSH_DELAY, FLUSH_TIMEOUT};
+use crate::BackupService;
 use crate::cluster::OpenCluster;
 use crate::jobs::{Job, JobKind};
-use crate::{BackupService, POLL_INTERVAL};
 
 /// The writes that are not found within this time have no user.
 const SEARCH_TIME: Duration = Duration::from_secs(3);
-/// An event is stored within this time of its write: the request timeout, a flush and some clock skew.
+/// An event is made within this time of its write: the request timeout and some clock skew.
 const MAX_EVENT_DELAY_MS: i64 = 70_000;
+/// It is stored within this time of its write, whatever the flush interval was then.
+const MAX_STORING_DELAY_MS: i64 = MAX_EVENT_DELAY_MS + 1000 * MAX_FLUSH_INTERVAL_SECONDS as i64;
+/// Time in addition to the flush interval for which an event may be queued.
+const QUEUING_SLACK: Duration = Duration::from_secs(5);
 
 /// A write whose request may be in the audit log.
 #[derive(Debug)]
@@ -53,21 +59,22 @@ impl BackupService {
         let unknown =
             writes.iter().enumerate().filter(|(index, _)| users.get(*index).is_none_or(Option::is_none));
         let min_age_ms = unknown.map(|(_, write)| searched_at_ms.abs_diff(write.at.at_ms)).min();
-        let storing_time = FLUSH_DELAY + 2 * POLL_INTERVAL;
-        match min_age_ms.and_then(|age_ms| storing_time.checked_sub(Duration::from_millis(age_ms))) {
-            Some(wait) if hosted.group().cells().len() > 1 => {
-                tokio::time::sleep(wait).await;
-                self.search_log(hosted.id(), writes).await
-            }
-            _ => users,
+        let queuing_time = self.flush_interval() + QUEUING_SLACK;
+        let cells = hosted.group().cells();
+        if cells.len() < 2 || min_age_ms.is_none_or(|age_ms| Duration::from_millis(age_ms) > queuing_time) {
+            return users;
         }
+
+        let flushes = cells.into_iter().map(|cell| self.peers.flush_audit(cell, hosted.id()));
+        let _ = tokio::time::timeout(FLUSH_TIMEOUT, join_all(flushes)).await;
+        self.search_log(hosted.id(), writes).await
     }
 
     /// Stores this replica's queued events, and then searches the log.
     async fn search_log(self: &Arc<Self>, id: ClusterId, writes: Arc<[AuditedWrite]>) -> Vec<Option<String>> {
         let queue = self.audit.queue(id);
         let backups = self.clone();
-        let key = queue.key.clone();
+        let cache = queue.cache.clone();
         let is_failing = queue.state.lock().is_failing;
         if !is_failing {
             // The flush continues after the timeout, because canceling an append could store its events twice.
@@ -75,7 +82,7 @@ impl BackupService {
             let _ = tokio::time::timeout(FLUSH_TIMEOUT, flush).await;
         }
         let now_ms = self.clock.now().as_millisecond();
-        let read = move |store: &BackupStore| match store.read_audit(id, &key, now_ms)? {
+        let read = move |store: &BackupStore| match store.read_audit(id, &cache, now_ms)? {
             Some(reader) => search(&reader, &writes),
             None => Ok(Vec::new()),
         };
@@ -123,7 +130,7 @@ fn search(reader: &AuditReader<'_>, writes: &[AuditedWrite]) -> Result<Vec<Optio
 
         // Start one segment earlier, in case the clocks differ.
         for number in low.saturating_sub(1).max(oldest)..=newest {
-            if is_done(&users) || visit(number, &mut users)? > write.at.at_ms + MAX_EVENT_DELAY_MS {
+            if is_done(&users) || visit(number, &mut users)? > write.at.at_ms + MAX_STORING_DELAY_MS {
                 break;
             }
         }

@@ -1,19 +1,20 @@
 //! Queues the audit events of this cell's replicas, and appends them to the clusters' logs in the backup store.
 //!
-//! A request only adds a line to a bounded [`AuditQueue`], of which each sender gets a share. One timer for the whole
-//! cell (`run`) flushes the queues. A queue outlives its open cluster, so hibernation loses nothing. `queries` reads
-//! the logs for the manager.
+//! A request only adds a line to a bounded [`AuditQueue`], of which each sender gets a share. `write_spool` copies new
+//! lines to the disk (`spool`), and `start_due_flushes` stores them. A queue outlives its open cluster, so hibernation
+//! loses nothing. `queries` reads the logs for the manager.
 //!
 //! Not here: the events (`tenant-apiserver`), the hash chain (`store-backup`) and tenants' sinks (the manager).
 
 pub(crate) mod attribution;
 pub mod queries;
 mod restores;
+mod spool;
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, LazyLock};
+use std::sync::{Arc, LazyLock, Weak};
 use std::time::Duration;
 
 use api_audit::AuditPolicy;
@@ -25,16 +26,26 @@ use fleet_model::audit_policy::{AuditSettings, DEFAULT_AUDIT_POLICY, parse_polic
 use futures::future::BoxFuture;
 use parking_lot::{Mutex, RwLock};
 use store_backup::{
-    AuditBatch, AuditKeyCache, AuditLosses, AuditShares, BackupError, BackupStore, audit_source,
+    AuditBatch, AuditCache, AuditLosses, AuditShares, BackupError, BackupStore, audit_source,
 };
+use store_raft::DataKey;
 use tenant_apiserver::{AuditBackend, AuditScope, AuditSender, RequestInfo};
 use tenant_client::UserInfo;
+use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
-use crate::{BackupService, MAX_FLUSH_ATTEMPTS, POLL_INTERVAL, RestoreError};
+use self::spool::{Spool, SpoolUpdate};
+use crate::schedule::{FlushRound, FlushTiming};
+use crate::{BackupService, CellReplicas, MAX_FLUSH_ATTEMPTS, POLL_INTERVAL, RestoreError};
 
-/// Time that an event waits so that later ones can share its flush. A crash loses the events of this time.
+pub use spool::SPOOL_DIR;
+
+/// Time that an event waits so that later ones can share its flush.
 const FLUSH_DELAY: Duration = Duration::from_secs(2);
+/// Pause after a write to the spool, in which events collect for the next one. A crash loses the events of this time.
+const SPOOL_PAUSE: Duration = Duration::from_millis(10);
+/// Time for which a queue is not written to the spool after that has failed.
+const SPOOL_RETRY_DELAY: Duration = Duration::from_secs(10);
 /// Queued bytes that trigger an immediate flush, and the most that one append takes.
 const FLUSH_THRESHOLD_BYTES: usize = 512 << 10;
 const MAX_BATCH_BYTES: usize = 2 << 20;
@@ -65,7 +76,7 @@ static DEFAULT_POLICY: LazyLock<Arc<AuditPolicy>> =
 /// The audit state of a cell.
 pub struct AuditService {
     queues: Mutex<HashMap<ClusterId, Arc<AuditQueue>>>,
-    totals: Arc<AuditTotals>,
+    shared: Arc<SharedAuditState>,
     appends: KeyedLimiter<Option<ClusterId>>,
     writer: u64,
     /// Changes after every stop that may have lost events. The next append to each log then records a gap.
@@ -73,23 +84,31 @@ pub struct AuditService {
     epoch_file: PathBuf,
 }
 
-#[derive(Default)]
-struct AuditTotals {
+/// The state that all queues of a cell use.
+struct SharedAuditState {
     events: AtomicU64,
     dropped: AtomicU64,
     is_memory_short: AtomicBool,
+    spool: Spool,
+    /// The queues whose files are outdated.
+    unspooled: Mutex<Vec<Arc<AuditQueue>>>,
+    spool_needed: Notify,
 }
 
 /// The policy and the unstored events of one replica.
 pub struct AuditQueue {
+    id: ClusterId,
+    this: Weak<AuditQueue>,
     /// The parsed policy, and the text of the setting.
     policy: RwLock<(Arc<AuditPolicy>, Option<String>)>,
     /// The plan's limit on the cluster's backup, of which the log may take a part.
     max_backup_bytes: AtomicU64,
     state: Mutex<QueueState>,
     flush_lock: tokio::sync::Mutex<()>,
-    key: Arc<AuditKeyCache>,
-    totals: Arc<AuditTotals>,
+    /// Held while the queue's file is read or written.
+    spool_lock: Mutex<()>,
+    cache: Arc<AuditCache>,
+    shared: Weak<SharedAuditState>,
 }
 
 #[derive(Default)]
@@ -103,8 +122,13 @@ struct QueueState {
     dropped: AuditLosses,
     /// The dropped events that the running flush records, or that a failed one has left.
     flushing_dropped: AuditLosses,
-    pending_since: Option<Instant>,
-    flushed_at: Option<Instant>,
+    timing: FlushTiming,
+    /// The key of the queue's file. Without it, the events are only in memory.
+    data_key: Option<DataKey>,
+    /// The length of the start of `lines` that the file has. `None` if the file has other lines, and must be replaced.
+    spooled_bytes: Option<usize>,
+    is_spool_requested: bool,
+    spool_failed_at: Option<Instant>,
     /// A random number that changes with every append.
     version: u64,
     anonymous_window: Option<(Instant, usize)>,
@@ -117,6 +141,12 @@ impl QueueState {
         self.lines.is_empty() && self.dropped.is_empty() && self.flushing_dropped.is_empty()
     }
 
+    /// Returns true if the queue's file has everything that is not stored.
+    fn survives_exit(&self) -> bool {
+        let is_spooled = self.lines.is_empty() || self.spooled_bytes == Some(self.lines.len());
+        is_spooled && self.dropped.is_empty() && self.flushing_dropped.is_empty()
+    }
+
     /// Adds an event. Returns false, and counts the event as dropped, if its sender has used up its share.
     fn push(&mut self, event: &str, sender: &AuditSender, is_memory_short: bool, now: Instant) -> bool {
         let source = audit_source(sender.class, &sender.owner, &sender.user, sender.is_refused);
@@ -126,13 +156,13 @@ impl QueueState {
             self.anonymous_window = Some((start, count + 1));
             if count >= MAX_ANONYMOUS_EVENTS {
                 // The gap waits for the end of the window, or else its records would become the flood.
-                self.pending_since.get_or_insert(start + ANONYMOUS_WINDOW);
+                self.timing.pending_since.get_or_insert(start + ANONYMOUS_WINDOW);
                 self.dropped.add(&source);
                 return false;
             }
         }
 
-        self.pending_since = Some(self.pending_since.map_or(now, |since| since.min(now)));
+        self.timing.pending_since = Some(self.timing.pending_since.map_or(now, |since| since.min(now)));
         let bytes = event.len() as u64;
         let scarce_bytes = bytes.min(MAX_SCARCE_EVENT_BYTES);
         let has_room = (!is_memory_short
@@ -152,13 +182,90 @@ impl QueueState {
             self.shares.remove(source, event.len() as u64);
         }
         self.lines = self.lines.split_off(length);
+        self.spooled_bytes = None;
         self.scarce_shares = AuditShares::default();
         self.flushing_dropped = AuditLosses::default();
+    }
+
+    /// Adds the lines that an earlier process has queued.
+    fn add_recovered(&mut self, lines: &str, now: Instant) {
+        for (source, event) in lines.lines().filter_map(|line| line.split_once('\t')) {
+            if self.shares.try_add(source, event.len() as u64, MAX_QUEUE_BYTES) {
+                self.lines.extend([source, "\t", event, "\n"]);
+            } else {
+                self.dropped.add(source);
+            }
+            self.timing.pending_since.get_or_insert(now);
+        }
+    }
+
+    /// Returns the change that makes the queue's file equal to its lines, and assumes that it succeeds.
+    fn take_spool_update(&mut self) -> Option<SpoolUpdate> {
+        match self.spooled_bytes.replace(self.lines.len()) {
+            None => Some(SpoolUpdate::Replace(self.lines.clone())),
+            Some(start) if start < self.lines.len() => {
+                Some(SpoolUpdate::Append(self.lines[start..].to_owned()))
+            }
+            Some(_) => None,
+        }
     }
 }
 
 impl AuditQueue {
+    /// Sets the key of the queue's file. The events that an earlier process has left in it are then queued again.
+    pub fn set_data_key(&self, key: Option<DataKey>) {
+        let mut state = self.state.lock();
+        state.data_key = key;
+        // A rebuilt replica has another key.
+        state.spooled_bytes = None;
+        if !state.lines.is_empty()
+            || self.shared.upgrade().is_some_and(|shared| shared.spool.has_unread(self.id))
+        {
+            self.request_spool(&mut state);
+        }
+    }
+
+    fn request_spool(&self, state: &mut QueueState) {
+        if state.data_key.is_some()
+            && !std::mem::replace(&mut state.is_spool_requested, true)
+            && let Some(shared) = self.shared.upgrade()
+        {
+            shared.unspooled.lock().extend(self.this.upgrade());
+            shared.spool_needed.notify_one();
+        }
+    }
+
+    /// Brings the queue's file up to date. Blocks.
+    fn write_spool(&self, spool: &Spool) {
+        let _guard = self.spool_lock.lock();
+        let Some(key) = self.state.lock().data_key.clone() else { return };
+        let recovered = spool.take_unread(self.id, &key);
+
+        let now = Instant::now();
+        let mut state = self.state.lock();
+        state.is_spool_requested = false;
+        state.add_recovered(&recovered.unwrap_or_default(), now);
+        let is_paused = state.spool_failed_at.is_some_and(|at| now < at + SPOOL_RETRY_DELAY);
+        if is_paused && !state.lines.is_empty() {
+            return;
+        }
+        let Some(update) = state.take_spool_update() else { return };
+        drop(state);
+
+        let outcome = spool.update(self.id, &key, &update);
+        let mut state = self.state.lock();
+        if let Err(error) = outcome {
+            state.spooled_bytes = None;
+            if state.spool_failed_at.replace(now).is_none() {
+                drop(state);
+                tracing::warn!(cluster = %self.id, error = %base_error::chain(&error), "failed to keep audit events on the disk");
+            }
+        }
+    }
+
+    /// Applies the settings of an assignment, after which the backup's key may have a new generation.
     pub fn configure(&self, settings: &AuditSettings, max_backup_bytes: u64) {
+        self.cache.forget_head();
         self.max_backup_bytes.store(max_backup_bytes, Relaxed);
         if self.policy.read().1 != settings.policy {
             // The manager has validated the text. One from a newer release must not turn auditing off.
@@ -175,21 +282,31 @@ impl AuditBackend for AuditQueue {
     }
 
     fn write(&self, event: &str, sender: &AuditSender) {
-        let is_memory_short = self.totals.is_memory_short.load(Relaxed);
-        self.totals.events.fetch_add(1, Relaxed);
-        if !self.state.lock().push(event, sender, is_memory_short, Instant::now()) {
-            self.totals.dropped.fetch_add(1, Relaxed);
+        let Some(shared) = self.shared.upgrade() else { return };
+        shared.events.fetch_add(1, Relaxed);
+        let mut state = self.state.lock();
+        if state.push(event, sender, shared.is_memory_short.load(Relaxed), Instant::now()) {
+            self.request_spool(&mut state);
+        } else {
+            shared.dropped.fetch_add(1, Relaxed);
         }
     }
 }
 
 impl AuditService {
-    pub(crate) fn new(data_dir: &Path, cell: CellId) -> AuditService {
+    pub(crate) fn new(data_dir: &Path, cell: CellId, hosted: &[ClusterId]) -> AuditService {
         let epoch_file = data_dir.join(EPOCH_FILE);
         let saved = std::fs::read_to_string(&epoch_file).ok().and_then(|text| text.parse().ok());
         AuditService {
             queues: Mutex::default(),
-            totals: Arc::default(),
+            shared: Arc::new(SharedAuditState {
+                events: AtomicU64::new(0),
+                dropped: AtomicU64::new(0),
+                is_memory_short: AtomicBool::new(false),
+                spool: Spool::open(data_dir, hosted),
+                unspooled: Mutex::default(),
+                spool_needed: Notify::new(),
+            }),
             appends: KeyedLimiter::new(1).with_total(MAX_CONCURRENT_APPENDS),
             writer: cell.as_uuid().as_u64_pair().1,
             epoch: saved.filter(|_| std::fs::remove_file(&epoch_file).is_ok()).unwrap_or_else(rand::random),
@@ -200,13 +317,16 @@ impl AuditService {
     /// Returns the cluster's queue, which is created with the default policy if there is none.
     pub fn queue(&self, id: ClusterId) -> Arc<AuditQueue> {
         let new_queue = || {
-            Arc::new(AuditQueue {
+            Arc::new_cyclic(|this| AuditQueue {
+                id,
+                this: this.clone(),
                 policy: RwLock::new((DEFAULT_POLICY.clone(), None)),
                 max_backup_bytes: AtomicU64::new(u64::MAX),
                 state: Mutex::default(),
                 flush_lock: tokio::sync::Mutex::default(),
-                key: Arc::default(),
-                totals: self.totals.clone(),
+                spool_lock: Mutex::default(),
+                cache: Arc::default(),
+                shared: Arc::downgrade(&self.shared),
             })
         };
         self.queues.lock().entry(id).or_insert_with(new_queue).clone()
@@ -216,9 +336,31 @@ impl AuditService {
         self.queues.lock().get(&id).cloned()
     }
 
+    pub(crate) fn reread_keys(&self) {
+        self.queues.lock().values().for_each(|queue| queue.cache.forget_head());
+    }
+
+    /// Brings all outdated files up to date.
+    async fn update_spool(&self) {
+        self.with_spool(|shared| {
+            let queues = std::mem::take(&mut *shared.unspooled.lock());
+            queues.iter().for_each(|queue| queue.write_spool(&shared.spool));
+        })
+        .await;
+    }
+
+    async fn with_spool(&self, work: impl FnOnce(&SharedAuditState) + Send + 'static) {
+        let shared = self.shared.clone();
+        #[expect(
+            clippy::disallowed_methods,
+            reason = "like the write-ahead log, one write serves many clusters"
+        )]
+        let _ = tokio::task::spawn_blocking(move || work(&shared)).await;
+    }
+
     pub fn add_metrics(&self, metrics: &mut MetricSet) {
-        let events = self.totals.events.load(Relaxed);
-        let dropped = self.totals.dropped.load(Relaxed);
+        let events = self.shared.events.load(Relaxed);
+        let dropped = self.shared.dropped.load(Relaxed);
         metrics.counter(
             "roadstead_cell_audit_dropped_events",
             "Audit events that did not fit into their queue",
@@ -232,6 +374,7 @@ impl BackupService {
     /// Stores the events that are queued now.
     async fn flush_audit(&self, id: ClusterId, queue: &AuditQueue) -> Result<(), RestoreError> {
         let _guard = queue.flush_lock.lock().await;
+        let started = Instant::now();
         let mut remaining_bytes = queue.state.lock().lines.len();
         let mut conflicts = 0;
         loop {
@@ -250,7 +393,7 @@ impl BackupService {
             };
 
             let length = lines.len();
-            let key = queue.key.clone();
+            let cache = queue.cache.clone();
             let now_ms = self.clock.now().as_millisecond();
             let writer = self.audit.writer;
             let epoch = self.audit.epoch;
@@ -258,7 +401,7 @@ impl BackupService {
             let append = move |store: &BackupStore| {
                 store.limited_to(max_bytes).append_audit(
                     id,
-                    &key,
+                    &cache,
                     AuditBatch { lines: &lines, dropped: &dropped, writer, epoch },
                     now_ms,
                 )
@@ -279,7 +422,9 @@ impl BackupService {
             self.next_prune_ms.lock().remove(&id);
             let mut state = queue.state.lock();
             state.remove_stored(length);
-            (state.version, state.flushed_at) = (rand::random(), Some(Instant::now()));
+            state.version = rand::random();
+            state.timing.flushed_at = Some(started);
+            queue.request_spool(&mut state);
 
             remaining_bytes = remaining_bytes.saturating_sub(length);
             if remaining_bytes == 0 {
@@ -291,10 +436,20 @@ impl BackupService {
     /// Flushes and forgets the queue of a replica that has left this cell.
     pub fn remove_audit_queue(&self, id: ClusterId) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            let Some(queue) = self.audit.queues.lock().remove(&id) else { return };
-            if !matches!(timeout(FLUSH_TIMEOUT, self.flush_audit(id, &queue)).await, Ok(Ok(()))) {
-                tracing::info!(cluster = %id, "failed to store the last audit events of a removed replica");
+            let queue = self.audit.queues.lock().remove(&id);
+            if let Some(queue) = &queue {
+                if !matches!(timeout(FLUSH_TIMEOUT, self.flush_audit(id, queue)).await, Ok(Ok(()))) {
+                    tracing::info!(cluster = %id, "failed to store the last audit events of a removed replica");
+                }
+                queue.state.lock().data_key = None;
             }
+
+            // A file that remains loses its key with the replica, and the next start deletes it.
+            let remove = move |shared: &SharedAuditState| {
+                let _guard = queue.as_ref().map(|queue| queue.spool_lock.lock());
+                let _ = shared.spool.remove(id);
+            };
+            let _ = timeout(FLUSH_TIMEOUT, self.audit.with_spool(remove)).await;
         })
     }
 
@@ -304,43 +459,66 @@ impl BackupService {
             let queues = self.audit.queues.lock().clone();
             let flushes =
                 futures::future::join_all(queues.iter().map(|(id, queue)| self.flush_audit(*id, queue)));
-            if timeout(FLUSH_TIMEOUT, flushes).await.is_ok_and(|results| results.iter().all(Result::is_ok)) {
+            if !timeout(FLUSH_TIMEOUT, flushes).await.is_ok_and(|results| results.iter().all(Result::is_ok)) {
+                tracing::warn!(
+                    "failed to store the last audit events before stopping; the next start tries again"
+                );
+            }
+
+            // The next process must find exactly the events that were not stored.
+            *self.audit.shared.unspooled.lock() = queues.values().cloned().collect();
+            let is_written = timeout(FLUSH_TIMEOUT, self.audit.update_spool()).await.is_ok();
+            if is_written && queues.values().all(|queue| queue.state.lock().survives_exit()) {
                 // Without the file, the next start only records gaps that may not exist.
                 let _ = tokio::fs::write(&self.audit.epoch_file, self.audit.epoch.to_string()).await;
-            } else {
-                tracing::warn!("failed to store the last audit events before stopping");
             }
         })
     }
 }
 
-/// Starts the flushes that are due, and drops unused queues. Never returns.
-pub(crate) async fn run(backups: Arc<BackupService>, tasks: TaskGroup) {
-    let audit = &backups.audit;
+/// Copies new events to the disk. Never returns.
+pub(crate) async fn write_spool(backups: Arc<BackupService>) {
     loop {
-        tokio::time::sleep(POLL_INTERVAL).await;
+        backups.audit.shared.spool_needed.notified().await;
+        backups.audit.update_spool().await;
+        tokio::time::sleep(SPOOL_PAUSE).await;
+    }
+}
 
-        let now = Instant::now();
-        let mut total_bytes = 0;
-        let mut due = Vec::new();
-        audit.queues.lock().retain(|id, queue| {
+/// Starts the flushes that are due, and drops unused queues.
+pub(crate) fn start_due_flushes(
+    backups: &Arc<BackupService>,
+    cell: &dyn CellReplicas,
+    round: &FlushRound<'_>,
+    tasks: &TaskGroup,
+) {
+    let audit = &backups.audit;
+    let now = round.now;
+    let mut total_bytes = 0;
+    let mut pending = Vec::new();
+    audit.queues.lock().retain(|_, queue| {
+        let state = queue.state.lock();
+        total_bytes += state.lines.len();
+        if !state.is_busy && state.timing.pending_since.is_some() {
+            pending.push((queue.clone(), state.timing, state.is_failing, state.lines.len()));
+        }
+        Arc::strong_count(queue) > 1
+            || !state.is_empty()
+            || state.timing.flushed_at.is_some_and(|at| now < at + QUEUE_RETENTION)
+    });
+    let is_memory_short = total_bytes > MAX_CELL_QUEUE_BYTES;
+    audit.shared.is_memory_short.store(is_memory_short, Relaxed);
+
+    // Waiting must never cause events to be dropped.
+    let has_room = total_bytes < MAX_CELL_QUEUE_BYTES / 2;
+    for (queue, timing, is_failing, bytes) in pending {
+        let may_wait =
+            || has_room && cell.cluster(queue.id).is_some_and(|hosted| round.is_redundant(&*hosted));
+        let is_urgent = !is_failing && bytes >= FLUSH_THRESHOLD_BYTES;
+        if is_urgent || timing.is_due(now, FLUSH_DELAY, round.interval, may_wait) {
             let mut state = queue.state.lock();
-            total_bytes += state.lines.len();
-            let is_urgent = !state.is_failing && state.lines.len() >= FLUSH_THRESHOLD_BYTES;
-            if !state.is_busy
-                && (is_urgent || state.pending_since.is_some_and(|since| now >= since + FLUSH_DELAY))
-            {
-                (state.is_busy, state.pending_since) = (true, None);
-                due.push((*id, queue.clone()));
-            }
-            Arc::strong_count(queue) > 1
-                || !state.is_empty()
-                || state.flushed_at.is_some_and(|at| now < at + QUEUE_RETENTION)
-        });
-
-        audit.totals.is_memory_short.store(total_bytes > MAX_CELL_QUEUE_BYTES, Relaxed);
-        for (id, queue) in due {
-            tasks.spawn(flush_due(backups.clone(), id, queue));
+            (state.is_busy, state.timing.pending_since) = (true, None);
+            tasks.spawn(flush_due(backups.clone(), queue.id, queue.clone()));
         }
     }
 }
@@ -355,9 +533,9 @@ async fn flush_due(backups: Arc<BackupService>, id: ClusterId, queue: Arc<AuditQ
     }
     (state.is_busy, state.is_failing) = (false, failure.is_some());
     if !state.lines.is_empty() || !state.flushing_dropped.is_empty() {
-        state.pending_since = Some(Instant::now());
+        state.timing.pending_since = Some(Instant::now());
     } else if !state.dropped.is_empty() {
-        state.pending_since.get_or_insert_with(Instant::now);
+        state.timing.pending_since.get_or_insert_with(Instant::now);
     }
 }
 

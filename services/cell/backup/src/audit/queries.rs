@@ -83,9 +83,9 @@ async fn with_reader(
     id: ClusterId,
     work: impl FnOnce(&AuditReader<'_>) -> Result<AuditLines, BackupError> + Send + 'static,
 ) -> Result<AuditLines, Status> {
-    let key = backups.audit.existing_queue(id).map(|queue| queue.key.clone()).unwrap_or_default();
+    let cache = backups.audit.existing_queue(id).map(|queue| queue.cache.clone()).unwrap_or_default();
     let now_ms = backups.clock.now().as_millisecond();
-    let read = move |store: &BackupStore| match store.read_audit(id, &key, now_ms)? {
+    let read = move |store: &BackupStore| match store.read_audit(id, &cache, now_ms)? {
         Some(reader) => work(&reader),
         None => Ok(AuditLines::default()),
     };

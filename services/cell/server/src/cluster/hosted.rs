@@ -103,6 +103,7 @@ impl HostedCluster {
     /// Records a new assignment and notifies its subscribers. The caller has applied its settings.
     pub(crate) fn reassign(&self, assignment: ClusterAssignment) {
         self.cloud_state.reassign(&assignment);
+        self.backup.reread_key();
         if assignment.hibernated.is_none() && !self.store_only {
             self.allow_loops();
         }

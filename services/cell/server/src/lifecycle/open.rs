@@ -140,6 +140,8 @@ async fn open_cluster(
     }
     let group = membership::open_replica(cell, &assignment).await?;
     let pki = wait_for_pki(&group).await?;
+    let audit = cell.backups.audit.queue(id);
+    audit.set_data_key(group.data_key());
     let tasks = cell.tasks.child();
     let tunnels = base_tunnel::TunnelRegistry::new();
     let late_plane = Arc::new(OnceLock::new());
@@ -196,7 +198,7 @@ async fn open_cluster(
         domain: cell.domain.clone(),
         egress: cell.egress.clone(),
         backup: Arc::default(),
-        audit: cell.backups.audit.queue(id),
+        audit,
         activity: UsageTracker::new(),
         recent_requests: AtomicU64::new(0),
         unready_nodes: Default::default(),

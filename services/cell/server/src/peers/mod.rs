@@ -27,9 +27,10 @@ use std::time::Duration;
 use base_ids::{CellId, ClusterId};
 use base_net::tasks::TaskGroup;
 use bytes::Bytes;
+use cell_backup::PeerCells;
 use fleet_member::FleetLink;
 use fleet_rpc::peer_link_report::State as LinkState;
-use fleet_rpc::{HeldTunnels, Hello};
+use fleet_rpc::{FlushAuditRequest, HeldTunnels, Hello};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use parking_lot::{Mutex, RwLock};
@@ -348,6 +349,30 @@ impl PeerTransport for PeerNetwork {
             Some(boot) => PeerStatus::Up { boot },
             None => PeerStatus::Down,
         }
+    }
+}
+
+impl PeerCells for PeerNetwork {
+    fn is_working(&self, cell: CellId) -> bool {
+        if cell == self.local_cell {
+            return !self.own_health().disk_stalled;
+        }
+        self.peer_status(cell) != PeerStatus::Down
+            && self.link_to(cell).is_some_and(|link| link.fault(Instant::now()).is_none())
+    }
+
+    fn flush_audit(&self, cell: CellId, cluster: ClusterId) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let Some((_, address)) = self.link_to(cell).and_then(|link| link.connected_process()) else {
+                return;
+            };
+            let Ok(mut client) = self.dial(cell, address) else { return };
+            let cluster_id = Bytes::copy_from_slice(cluster.as_uuid().as_bytes());
+            if let Err(status) = client.flush_audit(FlushAuditRequest { cluster_id }).await {
+                let cell = self.name_of(cell);
+                tracing::debug!(%cluster, %cell, error = %root_cause(&status), "failed to flush a peer's audit events");
+            }
+        })
     }
 }
 

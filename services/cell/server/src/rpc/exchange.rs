@@ -241,7 +241,7 @@ fn has_replica_on(assignment: &ClusterAssignment, cell: CellId) -> bool {
 }
 
 /// The group counts too, because it can be ahead of the assignment or behind it.
-fn shares_cluster(shared: &CellState, id: ClusterId, cell: CellId) -> bool {
+pub(super) fn shares_cluster(shared: &CellState, id: ClusterId, cell: CellId) -> bool {
     shared.cluster(id).is_some_and(|hosted| hosted.group().cells().contains(&cell))
         || shared.replicas.assignment(id).is_some_and(|assignment| has_replica_on(&assignment, cell))
 }

@@ -12,8 +12,8 @@ use fleet_pki::MemberSubject;
 use fleet_rpc::peer_server::{Peer, PeerServer};
 use fleet_rpc::relay_chunk::Message;
 use fleet_rpc::{
-    PeerFrame, RelayChunk, RelayOpened, ReportFaultRequest, ReportFaultResponse, ShareAccessRequest,
-    ShareAccessResponse,
+    FlushAuditRequest, FlushAuditResponse, PeerFrame, RelayChunk, RelayOpened, ReportFaultRequest,
+    ReportFaultResponse, ShareAccessRequest, ShareAccessResponse,
 };
 use futures::Stream;
 use tokio::sync::mpsc;
@@ -22,11 +22,12 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::containment::notice;
+use crate::lifecycle::backups::BackupReplicas;
 use crate::peers::link::OTHER_SHARD_REFUSAL;
 use crate::peers::relay::{CHUNK_QUEUE_CAPACITY, chunk, relay_kind, splice};
 use crate::peers::{MAX_FRAME_BYTES, parse_cluster_id};
 use crate::replicas::access::AccessRules;
-use crate::rpc::exchange::{self, Caller, shares_any_cluster};
+use crate::rpc::exchange::{self, Caller, shares_any_cluster, shares_cluster};
 use crate::state::CellState;
 
 pub(crate) struct PeerService(Arc<CellState>);
@@ -119,6 +120,18 @@ impl Peer for PeerService {
             tokio::task::consume_budget().await;
         }
         Ok(Response::new(ShareAccessResponse {}))
+    }
+
+    async fn flush_audit(
+        &self,
+        request: Request<FlushAuditRequest>,
+    ) -> Result<Response<FlushAuditResponse>, Status> {
+        let caller = calling_cell(&self.0, &request)?;
+        let cluster = parse_cluster_id(&request.get_ref().cluster_id)
+            .filter(|cluster| shares_cluster(&self.0, *cluster, caller))
+            .ok_or_else(|| Status::permission_denied("the caller has no replica of this cluster"))?;
+        cell_backup::audit::queries::flush(&self.0.backups, &BackupReplicas(self.0.clone()), cluster).await?;
+        Ok(Response::new(FlushAuditResponse {}))
     }
 }
 

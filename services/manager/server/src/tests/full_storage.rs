@@ -30,6 +30,7 @@ async fn a_full_bucket_fails_only_backups_and_loses_no_change() {
             options: s3.options(),
             retention_seconds: 3600,
             max_bytes_per_cluster: None,
+            flush_interval_seconds: None,
             relay_dedicated_cells: false,
         }),
         backup_credentials: s3.credentials(),

@@ -216,6 +216,7 @@ fn a_dedicated_cell_gets_the_credentials_only_without_the_relay() {
             options: Default::default(),
             retention_seconds: 3600,
             max_bytes_per_cluster: None,
+            flush_interval_seconds: None,
             relay_dedicated_cells,
         });
         let fleet = FleetSettings { backup, ..FleetSettings::default() };

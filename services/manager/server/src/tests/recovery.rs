@@ -77,6 +77,7 @@ impl Site {
             options: Default::default(),
             retention_seconds: 3600,
             max_bytes_per_cluster: None,
+            flush_interval_seconds: None,
             relay_dedicated_cells: false,
         };
         ManagerConfig { backup: Some(backup), ..Harness::config(database) }

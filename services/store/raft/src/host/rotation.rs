@@ -61,7 +61,7 @@ impl RaftHost {
             };
             change_keys(replica, add_new_key).await?;
 
-            let last_encrypted = replica.cipher.as_ref().map_or(0, |cipher| cipher.take_highest_index());
+            let last_encrypted = replica.cipher.as_deref().map_or(0, |cipher| cipher.take_highest_index());
             let logged = self.log.state(replica.group)?.unwrap_or_default().next_index().saturating_sub(1);
             let last_old_key_index = last_encrypted.max(logged);
             let applied =

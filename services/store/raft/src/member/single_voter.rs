@@ -112,7 +112,7 @@ impl RaftMember {
 
         let position = LogPosition { index: writes.last.index + 1, ..writes.last };
         let payload = Payload::Normal(proposal);
-        let record = codec::encode_record(self.replica.cipher.as_ref(), position, &payload);
+        let record = codec::encode_record(self.replica.cipher.as_deref(), position, &payload);
 
         let ((synced_sender, synced), (response, response_receiver)) =
             (oneshot::channel(), oneshot::channel());
