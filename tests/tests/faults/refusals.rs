@@ -184,7 +184,7 @@ async fn send_peer_message(
     let mut client = PeerClient::new(endpoint.tls_config(tls)?.connect().await?);
     let hello = Some(Hello { cell_id: text(from, "id")?, ..Hello::default() });
     let cluster_id = cells.cluster.parse::<ClusterId>()?.as_uuid().as_bytes().to_vec().into();
-    let calls = vec![PeerCall { id: 1, cluster_id, message: message.into(), defer_response: false }];
+    let calls = vec![PeerCall { id: 1, cluster_id, message: message.into(), ..PeerCall::default() }];
     let frames = [PeerFrame { hello, ..PeerFrame::default() }, PeerFrame { calls, ..PeerFrame::default() }];
     let mut inbound = client.exchange(stream::iter(frames).chain(stream::pending())).await?.into_inner();
     loop {

@@ -246,7 +246,7 @@ async fn cell_without_replica_cannot_access_cluster() {
         id,
         cluster_id,
         message: message.into(),
-        defer_response: false,
+        ..PeerCall::default()
     };
     let calls = vec![
         // A read-index request for a cluster that this cell does not host.

@@ -572,6 +572,12 @@ impl RaftHost {
         })
     }
 
+    /// Returns true if `message` carries writes, and all of them are to `collection`. It decodes the message, so use it
+    /// only for short ones.
+    pub fn writes_only_to(message: &[u8], collection: &str) -> bool {
+        PeerRequest::writes_only_to(message, collection)
+    }
+
     /// Returns true if [`RaftHost::receive`] computes for only a moment on `message`, and may be canceled at any
     /// point. Such a message needs no task of its own. Handling it never waits for a lock on the tenant's key space.
     pub fn is_brief(&self, tenant: ClusterId, message: &[u8]) -> bool {

@@ -9,7 +9,7 @@ use store_mvcc::{DecodeError, WireReader, WireWriter};
 
 use crate::codec;
 use crate::digests::{DigestReport, DigestSample, DigestSamples, MAX_SAMPLES};
-use crate::types::{LogId, RaftTypes, ReplicaId, Vote, log_id, position};
+use crate::types::{Entry, LogId, Payload, RaftTypes, ReplicaId, Vote, log_id, position};
 
 /// The message format version.
 const FORMAT: u8 = 4;
@@ -178,6 +178,25 @@ impl PeerRequest {
     /// See [`crate::RaftHost::is_brief`].
     pub(crate) fn is_brief(message: &[u8]) -> bool {
         message.len() <= MAX_BRIEF_BYTES && matches!(request_kind(message), Ok(APPEND | READ_INDEX | TERM))
+    }
+
+    /// See [`crate::RaftHost::writes_only_to`].
+    pub(crate) fn writes_only_to(message: &[u8], collection: &str) -> bool {
+        let is_selected = |entry: &Entry| match &entry.payload {
+            Payload::Normal(proposal) => {
+                proposal.command().ops.iter().all(|op| &*op.key().collection == collection)
+            }
+            Payload::Blank | Payload::Membership(_) => false,
+        };
+        match PeerRequest::decode(message) {
+            Ok((_, PeerRequest::Append(append))) => {
+                !append.entries.is_empty() && append.entries.iter().all(is_selected)
+            }
+            Ok((_, PeerRequest::Write { entry })) => {
+                codec::decode_entry(LogPosition::default(), &entry).is_ok_and(|entry| is_selected(&entry))
+            }
+            _ => false,
+        }
     }
 
     pub(crate) fn is_comparison(message: &[u8]) -> bool {

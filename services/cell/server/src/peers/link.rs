@@ -24,6 +24,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 use tonic::transport::Channel;
 
+use crate::peers::compression::CallCompressor;
 use crate::peers::health::CellHealth;
 use crate::peers::{
     HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT, MAX_BATCH_BYTES, MAX_BATCH_CALLS, MAX_FRAME_BYTES, PeerNetwork,
@@ -250,7 +251,8 @@ impl PeerLink {
         }
 
         let cluster_id = Bytes::copy_from_slice(tenant.as_uuid().as_bytes());
-        let call = PeerCall { id, cluster_id, message, defer_response: urgency == ResponseUrgency::Deferred };
+        let defer_response = urgency == ResponseUrgency::Deferred;
+        let call = PeerCall { id, cluster_id, message, defer_response, ..PeerCall::default() };
         if TenantShare::current().is_some() {
             // tokio runs a woken task only after the current poll, and the link must not wait for a tenant's.
             tokio::spawn(async move { drop(permit.send(call)) });
@@ -410,8 +412,9 @@ async fn run_session(
     link.begin_session(hello.boot, &health.unwrap_or_default(), calls);
     tracing::debug!(cell = %link.name(), %at, "connected to peer cell");
 
+    let compressor = hello.accepts_compression.then(|| CallCompressor::new(Instant::now()));
     tokio::select! {
-        reason = send_frames(link, peers, queue, frames) => Err(reason),
+        reason = send_frames(link, peers, queue, frames, compressor) => Err(reason),
         reason = receive_frames(link, inbound) => Err(reason),
         reason = refused => Err(reason.to_owned()),
         () = heartbeat_timeout(link) => Err("heartbeat timed out".to_owned()),
@@ -424,6 +427,7 @@ async fn send_frames(
     peers: &PeerNetwork,
     mut queue: mpsc::Receiver<PeerCall>,
     frames: mpsc::Sender<PeerFrame>,
+    mut compressor: Option<CallCompressor>,
 ) -> String {
     let mut heartbeat_ticks = tokio::time::interval(HEARTBEAT_INTERVAL);
     heartbeat_ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -484,6 +488,9 @@ async fn send_frames(
             });
         }
 
+        if let Some(compressor) = &mut compressor {
+            compressor.compress(&mut frame, Instant::now());
+        }
         if frames.send(frame).await.is_err() {
             return "the connection ended".to_owned();
         }
@@ -530,7 +537,7 @@ mod tests {
             (mpsc::channel(CALL_QUEUE_CAPACITY), mpsc::channel(FRAME_QUEUE_CAPACITY));
         link.begin_session(1, &PeerHealth::default(), calls);
         let sending = link.clone();
-        tokio::spawn(async move { send_frames(&sending, &peers, queue, frames).await });
+        tokio::spawn(async move { send_frames(&sending, &peers, queue, frames, None).await });
         (link, outbound)
     }
 

@@ -6,6 +6,7 @@
 //! whose tunnel ends at another cell use a connection per cluster ([`relay`]). Start reading at [`PeerNetwork`].
 //!
 //! The response to a heartbeat says whether the other cell can commit, and whom it reaches ([`health`]).
+//! Lease renewals are compressed ([`compression`]).
 //!
 //! A cell's address comes from assignments and from the cell itself, which announces it when dialing. A cell
 //! that restarts at another address is therefore found without new assignments. While that address fails, the
@@ -13,6 +14,7 @@
 //!
 //! Not here: the Raft messages (`store-raft`).
 
+pub(crate) mod compression;
 mod disks;
 pub(crate) mod health;
 pub(crate) mod link;
@@ -196,6 +198,7 @@ impl PeerNetwork {
         Hello {
             cell_id: self.local_cell.to_string(),
             boot: self.boot_id,
+            accepts_compression: true,
             disk_json: self.fleet.disk.borrow().to_json(),
             address: self.local_address().map(|address| address.to_string()).unwrap_or_default(),
         }

@@ -21,6 +21,7 @@ use tokio::time::Instant;
 use tonic::Streaming;
 
 use crate::assignments::ClusterAssignment;
+use crate::peers::compression::CallDecompressor;
 use crate::peers::{MAX_BATCH_BYTES, MAX_BATCH_CALLS, parse_cluster_id, root_cause};
 use crate::state::CellState;
 
@@ -110,7 +111,13 @@ impl Exchange {
         let slots = Arc::new(Semaphore::new(MAX_CONCURRENT_CALLS));
         let mut reported_health = None;
         let mut checked_at = Instant::now();
-        while let Some(frame) = inbox.next_frame().await {
+        let mut decompressor = CallDecompressor::default();
+        while let Some(mut frame) = inbox.next_frame().await {
+            if let Err(error) = decompressor.decompress(&mut frame) {
+                let cell = peers.name_of(from);
+                tracing::warn!(%cell, error = %base_error::chain(&error), "failed to read a frame from a peer cell");
+                break;
+            }
             if self.caller.is_foreign && checked_at.elapsed() > SHARD_CHECK_INTERVAL {
                 if !shares_any_cluster(&self.shared, from) {
                     break;
@@ -161,7 +168,7 @@ impl Exchange {
 
     /// Returns a future that handles the call and puts its response into the outbox.
     fn handle_call(&self, call: PeerCall) -> impl Future<Output = ()> + use<> {
-        let PeerCall { id, cluster_id, message, defer_response } = call;
+        let PeerCall { id, cluster_id, message, defer_response, .. } = call;
         let cluster = self.permitted_cluster(&cluster_id);
         let is_brief = cluster.is_none_or(|cluster| self.shared.host.is_brief(cluster, &message));
         let shared = self.shared.clone();
