@@ -18,13 +18,7 @@ const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 async fn a_fleet_is_recovered_after_a_kill_at_each_step_of_a_key_rotation_long() -> Result<()> {
     let s3 = S3Server::start([127, 0, 0, 1].into(), &[])?;
     let dir = tempfile::tempdir()?;
-    let options_file = dir.path().join("s3.yaml");
-    let mut store_options = s3.options();
-    store_options.extend(s3.credentials());
-    fs::write(&options_file, serde_json::to_string(&store_options)?)?;
-
-    let extra_args =
-        vec![format!("--backup-url={}", s3.url()), format!("--backup-options={}", options_file.display())];
+    let extra_args = s3.up_args(dir.path())?;
     let fleet = TestFleet::start(FleetOptions { demo: false, extra_args, ..FleetOptions::default() })?;
     fleet.roadstead(&["fleet", "org", "create", "acme"])?;
     fleet.roadstead(&["cluster", "create", "shop", "--org", "acme"])?;

@@ -231,6 +231,11 @@ impl DensityFleet {
     ) -> Result<DensityFleet> {
         let args =
             ["--idle-after", idle_after, "--hibernate-after", hibernate_after].map(str::to_owned).into();
+        DensityFleet::start_with(binary, replicas, args).await
+    }
+
+    /// Starts a fleet with one cell for each replica, and further arguments for `up`.
+    pub async fn start_with(binary: &Path, replicas: u8, args: Vec<String>) -> Result<DensityFleet> {
         let fleet = TestFleet::start_binary(
             binary,
             FleetOptions { cells: replicas, demo: false, extra_args: args, ..FleetOptions::default() },

@@ -7,18 +7,20 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use dev_testkit::ApiClient;
+use dev_testkit::{ApiClient, TestFleet};
 use futures::future::try_join_all;
 use reqwest::Method;
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use crate::at_least_one;
 use crate::client_path::ClientPath;
+use crate::compare::training;
 use crate::density::DensityFleet;
 use crate::profiler::Profiler;
 use crate::subject::ServerUnderTest;
 use crate::table::{format_time, print_cells, quantile};
+use crate::traffic::TrafficReading;
 
 const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/default/leases";
 const RENEW_INTERVAL: Duration = Duration::from_millis(500);
@@ -41,6 +43,13 @@ pub struct LeasesBench {
     lease_paths: Vec<ClientPath>,
 }
 
+/// How often a client reads its Lease. A kubelet reads it only once.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Gets {
+    Once,
+    BeforeEachRenewal,
+}
+
 /// The latencies of all clusters' requests.
 #[derive(Default)]
 struct Latencies {
@@ -50,7 +59,13 @@ struct Latencies {
 
 impl LeasesBench {
     /// Measures each number of replicas in a fleet of its own, and prints the table.
-    pub async fn run(&self, binary: &Path, profiles: Option<&Path>) -> Result<()> {
+    pub async fn run(&self, binary: &Path, profiles: Option<&Path>, is_training: bool) -> Result<()> {
+        let spec = match is_training {
+            true => training::lease_spec(),
+            false => json!({"holderIdentity": "bench", "leaseDurationSeconds": 15}),
+        };
+        let lease = json!({"metadata": {"name": "leader"}, "spec": spec});
+
         let mut lines = Vec::new();
         for &replicas in &self.lease_replicas {
             let bench = DensityFleet::start(binary, replicas, "0", "0").await?;
@@ -58,7 +73,7 @@ impl LeasesBench {
             let configs = bench.kubeconfigs(0..self.lease_clusters).await?;
             let server = ServerUnderTest::cluster(&bench.fleet, configs[0].clone())?;
             for config in &configs {
-                ApiClient::new(config)?.create(LEASES, &json!({"metadata": {"name": "leader"}})).await?;
+                ApiClient::new(config)?.create(LEASES, &lease).await?;
             }
 
             for path in self.lease_paths.iter().take(if replicas == 1 { 1 } else { usize::MAX }) {
@@ -66,12 +81,12 @@ impl LeasesBench {
                 for config in &configs {
                     clients.push(ApiClient::new(&path.apply(&bench.fleet, config.clone()).await?)?);
                 }
-                renew_all(&clients, WARM_UP_TIME).await?;
+                renew_all(&clients, WARM_UP_TIME, Gets::BeforeEachRenewal).await?;
 
                 let name = format!("leases-{replicas}-{path:?}").to_lowercase();
                 let profiler = profiles.map(|directory| Profiler::start(&server, directory, &name));
                 let _profiler = profiler.transpose()?;
-                lines.push(self.measure(name, &server, &clients).await?);
+                lines.push(self.measure(name, &bench.fleet, &server, &clients).await?);
             }
         }
 
@@ -79,6 +94,7 @@ impl LeasesBench {
             "replicas and client path",
             "CPU time per request",
             "context switches",
+            "bytes between cells per renewal",
             "get, p50",
             "get, p99",
             "renewal, p50",
@@ -91,12 +107,19 @@ impl LeasesBench {
     async fn measure(
         &self,
         name: String,
+        fleet: &TestFleet,
         server: &ServerUnderTest,
         clients: &[ApiClient],
-    ) -> Result<[String; 7]> {
+    ) -> Result<[String; 8]> {
+        let duration = Duration::from_secs(self.lease_seconds);
         let before = server.cpu()?;
-        let mut latencies = renew_all(clients, Duration::from_secs(self.lease_seconds)).await?;
+        let mut latencies = renew_all(clients, duration, Gets::BeforeEachRenewal).await?;
         let after = server.cpu()?;
+
+        // The bytes include the headers of TCP and IP, and the cells' heartbeats.
+        let traffic = TrafficReading::between_cells(fleet)?;
+        let renewals = renew_all(clients, duration, Gets::Once).await?.renewals.len();
+        let bytes_per_renewal = traffic.bytes_since()? / renewals as u64;
 
         let requests = u32::try_from(latencies.gets.len() + latencies.renewals.len())?;
         let time = |latencies: &mut [Duration], share| {
@@ -106,6 +129,7 @@ impl LeasesBench {
             name,
             format_time(after.since(&before) / requests),
             format!("{:.1}", after.switches_since(&before) as f64 / f64::from(requests)),
+            bytes_per_renewal.to_string(),
             time(&mut latencies.gets, 0.5),
             time(&mut latencies.gets, 0.99),
             time(&mut latencies.renewals, 0.5),
@@ -115,11 +139,11 @@ impl LeasesBench {
 }
 
 /// Runs all clients for `duration`, spread evenly over the interval between renewals.
-async fn renew_all(clients: &[ApiClient], duration: Duration) -> Result<Latencies> {
+async fn renew_all(clients: &[ApiClient], duration: Duration, gets: Gets) -> Result<Latencies> {
     let started = Instant::now();
     let runs = clients.iter().enumerate().map(|(number, api)| {
         let phase = RENEW_INTERVAL.mul_f64(number as f64 / clients.len() as f64);
-        renew_until(api, started + phase, started + duration)
+        renew_until(api, started + phase, started + duration, gets)
     });
 
     let mut all = Latencies::default();
@@ -130,28 +154,31 @@ async fn renew_all(clients: &[ApiClient], duration: Duration) -> Result<Latencie
     Ok(all)
 }
 
-async fn renew_until(api: &ApiClient, mut due: Instant, end: Instant) -> Result<Latencies> {
+async fn renew_until(api: &ApiClient, mut due: Instant, end: Instant, gets: Gets) -> Result<Latencies> {
     let path = format!("{LEASES}/leader");
     let mut latencies = Latencies::default();
+    let mut lease = Value::Null;
     while due < end {
         tokio::time::sleep_until(due).await;
         due += RENEW_INTERVAL;
 
-        let started = Instant::now();
-        let mut lease = api.get(&path).await?;
-        latencies.gets.push(started.elapsed());
+        if lease.is_null() || gets == Gets::BeforeEachRenewal {
+            let started = Instant::now();
+            lease = api.get(&path).await?;
+            latencies.gets.push(started.elapsed());
+        }
 
         // The version differs from that of every earlier renewal, so no write is a no-op.
         let version: u64 =
             lease["metadata"]["resourceVersion"].as_str().context("no resourceVersion")?.parse()?;
         let renew_time = format!("2026-01-01T00:00:00.{:06}Z", version % 1_000_000);
-        lease["spec"] =
-            json!({"holderIdentity": "bench", "leaseDurationSeconds": 15, "renewTime": renew_time});
+        lease["spec"]["renewTime"] = json!(renew_time);
 
         let started = Instant::now();
         let (code, body) = api.call(Method::PUT, &path, Some(&lease)).await?;
         ensure!(code == 200, "PUT {path}: {code} {body}");
         latencies.renewals.push(started.elapsed());
+        lease = body;
     }
     Ok(latencies)
 }

@@ -12,6 +12,7 @@ mod client_path;
 mod cloud;
 mod compare;
 mod console;
+mod cost;
 mod curves;
 mod density;
 mod etcd;
@@ -33,6 +34,7 @@ mod store;
 mod subject;
 mod table;
 mod tenants;
+mod traffic;
 mod workloads;
 
 use std::net::SocketAddr;
@@ -57,6 +59,9 @@ const SECTIONS: &[&str] = &[
     "heartbeats",
     "churn",
     "tenants",
+    "idle-fleet",
+    "bucket",
+    "cost",
     "puts",
     "groups",
     "restart",
@@ -102,6 +107,8 @@ struct BenchArgs {
     density: density::DensityBench,
     #[command(flatten)]
     tenants: tenants::TenantsBench,
+    #[command(flatten)]
+    cost: cost::CostBench,
     #[command(flatten)]
     store: store::StoreBench,
     #[command(flatten)]
@@ -207,7 +214,8 @@ fn main() -> Result<()> {
     }
 
     if arguments.is_selected("leases") {
-        let leases = arguments.leases.run(&arguments.binary, arguments.compare.profiles.as_deref());
+        let compare::CompareBench { profiles, training, .. } = &arguments.compare;
+        let leases = arguments.leases.run(&arguments.binary, profiles.as_deref(), *training);
         results.record("leases", runtime.block_on(leases).map(|()| Vec::new()));
     }
 
@@ -261,6 +269,15 @@ fn main() -> Result<()> {
     if arguments.is_selected("tenants") {
         let tenants = arguments.tenants.run(&arguments.binary, arguments.replicas);
         results.record("tenants", runtime.block_on(tenants));
+    }
+    if arguments.is_selected("idle-fleet") {
+        results.record("idle fleet", runtime.block_on(cost::idle_fleet(&arguments.binary)));
+    }
+    if arguments.is_selected("bucket") {
+        results.record("bucket", runtime.block_on(arguments.cost.bucket(&arguments.binary)));
+    }
+    if arguments.is_selected("cost") {
+        results.record("cost", runtime.block_on(arguments.cost.realistic_tenant(&arguments.binary)));
     }
     if arguments.is_selected("backup") {
         results.record("backup", runtime.block_on(arguments.backup.run(&arguments.binary)));

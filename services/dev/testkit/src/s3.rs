@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader};
 use std::net::{IpAddr, SocketAddr};
+use std::path::Path;
 use std::process::{Child, Stdio};
 
 use anyhow::{Context, Result};
@@ -80,7 +81,15 @@ impl S3Server {
         string_map([("aws_access_key_id", "test-key-id"), ("aws_secret_access_key", "test-secret-key")])
     }
 
-    /// Returns all requests so far, oldest first, as `METHOD PATH`.
+    /// Returns the arguments with which `roadstead up` stores its backups here. Their file is written to `dir`.
+    pub fn up_args(&self, dir: &Path) -> Result<Vec<String>> {
+        let file = dir.join("s3.yaml");
+        let options: BTreeMap<_, _> = self.options().into_iter().chain(self.credentials()).collect();
+        std::fs::write(&file, serde_json::to_string(&options)?)?;
+        Ok(vec![format!("--backup-url={}", self.url()), format!("--backup-options={}", file.display())])
+    }
+
+    /// Returns all requests so far, oldest first, as `METHOD PATH`. A listing has the method `LIST`, and its prefix.
     pub fn requests(&self) -> Vec<String> {
         self.read_log().lines().filter_map(|line| line.strip_prefix("request ")).map(str::to_owned).collect()
     }

@@ -10,6 +10,7 @@ import os
 import sys
 import threading
 from pathlib import Path
+from urllib.parse import parse_qs
 
 from moto.moto_server.werkzeug_app import create_backend_app
 from werkzeug.serving import make_server
@@ -21,6 +22,13 @@ lock = threading.Lock()
 put_error = Path(os.environ["PUT_ERROR_FILE"])
 
 
+def describe(request):
+    query = parse_qs(request["QUERY_STRING"])
+    if "list-type" in query:
+        return f"LIST /{bucket}/{query.get('prefix', [''])[0]}"
+    return f"{request['REQUEST_METHOD']} {request['PATH_INFO']}"
+
+
 def handle(request, start_response):
     for header in ignored_headers:
         request.pop("HTTP_" + header.upper().replace("-", "_"), None)
@@ -28,7 +36,7 @@ def handle(request, start_response):
     request["wsgi.input"] = io.BytesIO(request["wsgi.input"].read(int(request.get("CONTENT_LENGTH") or 0)))
     # moto checks a condition and writes in separate steps. The lock makes them atomic, as in S3.
     with lock:
-        print("request", request["REQUEST_METHOD"], request["PATH_INFO"], file=sys.stderr, flush=True)
+        print("request", describe(request), file=sys.stderr, flush=True)
         if request["REQUEST_METHOD"] == "PUT" and put_error.exists() and (error := put_error.read_text()):
             code, status = error.split(" ", 1)
             start_response(status, [("Content-Type", "application/xml")])

@@ -66,23 +66,14 @@ impl TenantsBench {
     }
 
     async fn install(&self, bench: &DensityFleet, configs: &[Kubeconfig]) -> Result<Vec<ResultRow>> {
-        let release = |release: usize| -> Vec<Bytes> {
-            (0..CRD_COUNT).map(|number| packages::definition(release, number).to_string().into()).collect()
-        };
-        let releases: Vec<Vec<Bytes>> = (0..RELEASES).map(release).collect();
         let tenants = || stream::iter(configs.iter().enumerate()).map(Ok);
-
         let before = cell::total_cpu_ticks(&bench.fleet)?;
-        tenants()
-            .try_for_each_concurrent(MAX_CONCURRENT_TENANTS, |(tenant, config)| {
-                install_packages(config, tenant, &releases[tenant % RELEASES])
-            })
-            .await?;
+        let release_bytes = install_packages(configs).await?;
         let installed = cell::total_cpu_ticks(&bench.fleet)?;
         tenants().try_for_each_concurrent(MAX_CONCURRENT_TENANTS, |(_, config)| read_schemas(config)).await?;
         let published = cell::total_cpu_ticks(&bench.fleet)?;
 
-        let size = mebibytes(releases[0].iter().map(|definition| definition.len() as u64).sum());
+        let size = mebibytes(release_bytes);
         Ok(vec![
             ResultRow::new(
                 format!(
@@ -106,20 +97,7 @@ impl TenantsBench {
         configs: &[Kubeconfig],
         baseline_bytes: u64,
     ) -> Result<Vec<ResultRow>> {
-        let (started, mut has_started) = mpsc::channel(configs.len());
-        let starts = Arc::new(Semaphore::new(MAX_CONCURRENT_TENANTS));
-        let mut tenants = JoinSet::new();
-        for config in configs {
-            let config = config.clone();
-            let starts = starts.clone();
-            let started = started.clone();
-            tenants.spawn(async move { workload::run(config, starts.acquire_owned().await?, started).await });
-        }
-
         let measure = async {
-            for _ in configs {
-                has_started.recv().await.context("a tenant did not start")?;
-            }
             tokio::time::sleep(Duration::from_secs(self.tenants_settle_seconds)).await;
 
             let before = (cell::total_cpu_ticks(&bench.fleet)?, MachineTicks::read()?);
@@ -161,12 +139,7 @@ impl TenantsBench {
             ])
         };
 
-        let rows = tokio::select! {
-            rows = measure => rows,
-            ended = tenants.join_next() => bail!("a tenant has stopped: {ended:?}"),
-        };
-        tenants.shutdown().await;
-        rows
+        while_active(configs, measure).await
     }
 
     /// Wakes each cluster with a list of its largest custom resource, which needs the catalog and a schema.
@@ -200,8 +173,49 @@ impl TenantsBench {
     }
 }
 
+/// Starts the nodes, pods and operators of all tenants, and runs `measure` while they are active.
+pub async fn while_active<T>(configs: &[Kubeconfig], measure: impl Future<Output = Result<T>>) -> Result<T> {
+    let (started, mut has_started) = mpsc::channel(configs.len());
+    let starts = Arc::new(Semaphore::new(MAX_CONCURRENT_TENANTS));
+    let mut tenants = JoinSet::new();
+    for config in configs {
+        let config = config.clone();
+        let starts = starts.clone();
+        let started = started.clone();
+        tenants.spawn(async move { workload::run(config, starts.acquire_owned().await?, started).await });
+    }
+
+    let measure_when_started = async {
+        for _ in configs {
+            has_started.recv().await.context("a tenant did not start")?;
+        }
+        measure.await
+    };
+    let outcome = tokio::select! {
+        outcome = measure_when_started => outcome,
+        ended = tenants.join_next() => bail!("a tenant has stopped: {ended:?}"),
+    };
+    tenants.shutdown().await;
+    outcome
+}
+
+/// Installs one of a few releases of the packages in each tenant. Returns the size of a release's CRDs.
+pub async fn install_packages(configs: &[Kubeconfig]) -> Result<u64> {
+    let release = |release: usize| -> Vec<Bytes> {
+        (0..CRD_COUNT).map(|number| packages::definition(release, number).to_string().into()).collect()
+    };
+    let releases: Vec<Vec<Bytes>> = (0..RELEASES).map(release).collect();
+    stream::iter(configs.iter().enumerate())
+        .map(Ok)
+        .try_for_each_concurrent(MAX_CONCURRENT_TENANTS, |(tenant, config)| {
+            install_release(config, tenant, &releases[tenant % RELEASES])
+        })
+        .await?;
+    Ok(releases[0].iter().map(|definition| definition.len() as u64).sum())
+}
+
 /// Creates the CRDs, the Helm Secrets, and an object of every second custom resource.
-async fn install_packages(config: &Kubeconfig, tenant: usize, definitions: &[Bytes]) -> Result<()> {
+async fn install_release(config: &Kubeconfig, tenant: usize, definitions: &[Bytes]) -> Result<()> {
     let api = ApiClient::new(config)?;
     for definition in definitions {
         let request = api.request(Method::POST, "/apis/apiextensions.k8s.io/v1/customresourcedefinitions");
