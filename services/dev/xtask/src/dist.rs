@@ -14,7 +14,7 @@ use anyhow::{Context, Result};
 use serde_json::{Value, json};
 
 use crate::command::{cargo, output, run};
-use crate::{clients, cluster_api};
+use crate::{clients, cluster_api, pgo};
 
 /// The packages that are shipped.
 const PACKAGES: [&str; 8] = [
@@ -52,15 +52,19 @@ pub fn debian_package_path(out: &Path) -> PathBuf {
     out.join(format!("roadstead_{VERSION}_{}.deb", crate::go_architecture()))
 }
 
-/// Compiles the binaries with the `dist` profile and packages them.
-pub fn build(root: &Path, target: &Path) -> Result<()> {
+/// Compiles the binaries with the `dist` profile and packages them. `with_pgo` optimizes `roadstead` with a profile.
+pub fn build(root: &Path, target: &Path, with_pgo: bool) -> Result<()> {
+    let optimized = with_pgo.then(|| pgo::build(target)).transpose()?;
     let mut compile = cargo();
     compile.args(["build", "--locked", "--profile", "dist"]);
-    for package in PACKAGES {
+    for package in PACKAGES.into_iter().filter(|package| !with_pgo || *package != pgo::PACKAGE) {
         compile.args(["--package", package]);
     }
     run(crate::with_commit(&mut compile))?;
     let binaries = target.join("dist");
+    if let Some(optimized) = optimized {
+        install(&optimized, &binaries.join(pgo::PACKAGE), "755")?;
+    }
     let out = output_dir(target);
     package(root, &binaries, &out)?;
     clients::check(&binaries)?;

@@ -25,6 +25,7 @@ mod machine;
 mod nextest;
 mod openstack;
 mod packages;
+mod pgo;
 mod python;
 mod raft_copies;
 mod root_file_system;
@@ -110,7 +111,11 @@ enum XtaskCommand {
         config: PathBuf,
     },
     /// Build the release files: stripped binaries, a Debian package, an OCI image, the clients and checksums
-    Dist,
+    Dist {
+        /// Optimize `roadstead` with a profile of the benchmarks. This compiles it twice, and resumes after an interruption
+        #[arg(long)]
+        pgo: bool,
+    },
     /// Build the disk image of cloud machines: Debian 13 with cloud-init and a node's packages. Needs root
     Image {
         #[command(flatten)]
@@ -199,9 +204,9 @@ fn execute(task: XtaskCommand) -> Result<()> {
             ]);
             run(test.env("ROADSTEAD_AWS_CONFIG", config))
         }
-        XtaskCommand::Dist => {
+        XtaskCommand::Dist { pgo } => {
             build_console()?;
-            dist::build(&root()?, &target_dir()?)
+            dist::build(&root()?, &target_dir()?, pgo)
         }
         XtaskCommand::Clients => clients::build(&root()?, &target_dir()?, &dist::output_dir(&target_dir()?)),
         XtaskCommand::Layers => layers::check(),
@@ -215,7 +220,7 @@ fn execute(task: XtaskCommand) -> Result<()> {
         XtaskCommand::Console => build_console().map(drop),
         XtaskCommand::Terraform { data } => terraform::publish(&root()?, &target_dir()?, &data),
         XtaskCommand::Bench { arguments } => {
-            if let Err(error) = packages::install_for_tests() {
+            if let Err(error) = packages::install_for_tests().and_then(|()| python::moto(&target_dir()?)) {
                 eprintln!("xtask: some benchmarks cannot run: {error:#}");
             }
             let node = prepare_browser_tests();

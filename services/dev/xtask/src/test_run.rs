@@ -260,7 +260,7 @@ pub fn install_tools(tier: TestTier, node: &console::Node) -> Result<()> {
 
 /// Builds the release files, and runs the whole-fleet test with the packaged binary, the VM test, or both.
 fn test_release_files(whole_fleet: bool, vm: bool) -> Result<()> {
-    dist::build(&root()?, &target_dir()?)?;
+    dist::build(&root()?, &target_dir()?, false)?;
 
     let mut stages = FailedStages::default();
     if whole_fleet {

@@ -7,6 +7,7 @@
 pub mod floor;
 pub mod generator;
 pub mod plan;
+pub mod training;
 mod upstream;
 mod watch;
 
@@ -51,6 +52,9 @@ pub struct CompareBench {
     /// Time between the writes that watchers receive, in milliseconds
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..))]
     event_interval_ms: u64,
+    /// Use other objects in `compare` and `leases`, for the training of `cargo xtask dist --pgo`
+    #[arg(long)]
+    pub training: bool,
     /// Directory in which `perf record` writes a profile of Roadstead for each row of `compare` and `leases`
     #[arg(long, value_name = "DIR")]
     pub profiles: Option<PathBuf>,
@@ -123,7 +127,13 @@ impl CompareBench {
     }
 
     fn steps(&self, namespace: &str, scale: f64, operations: &[Operation]) -> Vec<Step> {
-        plan::steps(namespace, scale, Duration::from_millis(self.event_interval_ms), operations)
+        plan::steps(
+            namespace,
+            scale,
+            Duration::from_millis(self.event_interval_ms),
+            operations,
+            self.training,
+        )
     }
 
     /// Warms the server up, and returns one measurement for each row.

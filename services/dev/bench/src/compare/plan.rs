@@ -11,6 +11,7 @@ use reqwest::Method;
 use serde_json::{Value, json};
 
 use super::generator::{FanOut, Load, Requests};
+use super::training;
 use crate::load::{self, DEFINITIONS, poll_until_found};
 use crate::scheduling;
 
@@ -85,7 +86,13 @@ pub fn scaled(count: usize, scale: f64) -> usize {
 }
 
 /// Returns the steps that measure `selected`, in a namespace from [`prepare`].
-pub fn steps(namespace: &str, scale: f64, event_interval: Duration, selected: &[Operation]) -> Vec<Step> {
+pub fn steps(
+    namespace: &str,
+    scale: f64,
+    event_interval: Duration,
+    selected: &[Operation],
+    is_training: bool,
+) -> Vec<Step> {
     use Operation::*;
     let n = |count: usize| scaled(count, scale);
     let collection = |prefix: &str, resource: &str, object: fn(usize) -> Value, count: usize| Collection {
@@ -94,8 +101,13 @@ pub fn steps(namespace: &str, scale: f64, event_interval: Duration, selected: &[
         count: n(count),
     };
 
-    let maps = collection("/api/v1", "configmaps", config_map, 10_000);
-    let pods = collection("/api/v1", "pods", load::pod, 10_000);
+    let maps = collection(
+        "/api/v1",
+        "configmaps",
+        if is_training { training::config_map } else { config_map },
+        10_000,
+    );
+    let pods = collection("/api/v1", "pods", if is_training { training::pod } else { load::pod }, 10_000);
     let widgets = collection("/apis/example.com/v1", "widgets", widget, 3_000);
 
     let mut steps = Vec::new();
@@ -365,7 +377,7 @@ mod tests {
     use super::*;
 
     fn names(selected: &[Operation]) -> Vec<String> {
-        let steps = steps("test", 0.01, Duration::from_millis(1), selected);
+        let steps = steps("test", 0.01, Duration::from_millis(1), selected, false);
         steps.into_iter().map(|step| step.row.map_or_else(|| "setup".to_owned(), |row| row.name)).collect()
     }
 
