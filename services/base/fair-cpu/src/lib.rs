@@ -42,7 +42,7 @@ pub use limit::{is_poll_overdue, work_limit, yield_if_overdue};
 pub use multiplex::{TaskMultiplexer, after_batch, batch_each_poll, end_stage};
 pub use watchdog::{
     LongRunningWork, RunningWork, WATCHDOG_INTERVAL, current_cluster, describe, inspect_threads,
-    work_on_thread,
+    wait_for_inspection, wake_watchdogs, work_on_thread,
 };
 use watchdog::{SlicePermit, TimeSlice, with_slice};
 

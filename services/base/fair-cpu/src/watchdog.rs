@@ -1,20 +1,24 @@
 //! Records what each thread is running, and limits the harm of work that does not yield.
 //!
-//! The process calls [`inspect_threads`] every [`WATCHDOG_INTERVAL`]. A poll that has run for longer than that
-//! loses its permit, so other clusters can continue. The caller decides what to do about a stall or a crash.
+//! The process calls [`wait_for_inspection`] and [`inspect_threads`] in turn. A poll that has run for longer than
+//! [`WATCHDOG_INTERVAL`] loses its permit, so other clusters can continue. The caller decides what to do about a stall or a crash.
 
 use std::pin::pin;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use base_ids::ClusterId;
-use parking_lot::Mutex;
+use parking_lot::{Condvar, Mutex};
 use tokio::sync::OwnedSemaphorePermit;
 
 use crate::TenantShare;
 
 /// Interval between calls to [`inspect_threads`], and the time for which a poll keeps its permit.
 pub const WATCHDOG_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The longest time between two inspections while no cluster's work runs.
+const IDLE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// CPU time after which a poll restricts its cluster, or an offloaded job makes room for another cluster's.
 const LONG_WORK_CPU_TIME: Duration = Duration::from_millis(100);
@@ -24,6 +28,10 @@ const CLOCK_TICK: Duration = Duration::from_millis(10);
 
 /// The threads that have run a cluster's work.
 static THREADS: Mutex<Vec<Weak<ThreadState>>> = Mutex::new(Vec::new());
+
+/// The number of watchdogs that wait for `WORK_STARTED`, with the lock of `THREADS`.
+static IDLE_WATCHDOGS: AtomicUsize = AtomicUsize::new(0);
+static WORK_STARTED: Condvar = Condvar::new();
 
 thread_local! {
     static THIS_THREAD: Arc<ThreadState> = base_memory::unaccounted(|| {
@@ -44,7 +52,23 @@ struct ThreadState {
 
 /// Gives access to this thread's time slice. `access` must be short and must not call this function.
 pub(crate) fn with_slice<T>(access: impl FnOnce(&mut Option<TimeSlice>) -> T) -> T {
-    THIS_THREAD.with(|thread| access(&mut thread.slice.lock()))
+    let (output, is_running) = THIS_THREAD.with(|thread| {
+        let mut slice = thread.slice.lock();
+        (access(&mut slice), slice.is_some())
+    });
+    // A watchdog that has not seen the slice has counted itself before it took the slice's lock.
+    if is_running {
+        wake_watchdogs();
+    }
+    output
+}
+
+/// Ends the idle part of all running calls of [`wait_for_inspection`].
+pub fn wake_watchdogs() {
+    if IDLE_WATCHDOGS.load(Ordering::Relaxed) > 0 {
+        let _threads = THREADS.lock();
+        WORK_STARTED.notify_all();
+    }
 }
 
 /// One poll of a cluster's future, or one step of its job.
@@ -149,6 +173,22 @@ pub fn work_on_thread(thread_id: i32) -> Option<RunningWork> {
     thread.slice.try_lock_for(lock_timeout)?.as_ref()?.work()
 }
 
+/// Blocks until the next inspection is due: for [`WATCHDOG_INTERVAL`] from the time at which any cluster's work runs, or
+/// for half a second if none does. It does not allocate, and does not wait long for a lock of a crashed thread.
+pub fn wait_for_inspection() {
+    if let Some(mut threads) = THREADS.try_lock_for(WATCHDOG_INTERVAL) {
+        IDLE_WATCHDOGS.fetch_add(1, Ordering::Relaxed);
+        let is_idle = |thread: Arc<ThreadState>| thread.slice.try_lock().is_some_and(|slice| slice.is_none());
+        let stayed_idle = threads.iter().filter_map(Weak::upgrade).all(is_idle)
+            && WORK_STARTED.wait_for(&mut threads, IDLE_INTERVAL).timed_out();
+        IDLE_WATCHDOGS.fetch_sub(1, Ordering::Relaxed);
+        if stayed_idle {
+            return;
+        }
+    }
+    std::thread::sleep(WATCHDOG_INTERVAL);
+}
+
 /// Takes the permits of work that has run for too long, and returns that work.
 ///
 /// Call it from a thread of its own, because the runtime's threads may all be busy.
@@ -220,6 +260,25 @@ mod tests {
 
     use super::*;
     use crate::{FairScheduler, offload};
+
+    #[test]
+    fn an_idle_watchdog_sleeps_until_work_starts() {
+        let timed_wait = || {
+            let started = Instant::now();
+            wait_for_inspection();
+            started.elapsed()
+        };
+        assert!(timed_wait() >= IDLE_INTERVAL);
+
+        let watchdog = std::thread::spawn(timed_wait);
+        while IDLE_WATCHDOGS.load(Ordering::Relaxed) == 0 && !watchdog.is_finished() {
+            std::thread::yield_now();
+        }
+        TenantShare::new().charge(|| {
+            assert!(watchdog.join().unwrap() < IDLE_INTERVAL, "new work wakes it");
+            assert!(timed_wait() < IDLE_INTERVAL, "running work keeps it awake");
+        });
+    }
 
     /// Inspects the threads until the work of `cluster` satisfies `is_done`, and returns that work.
     async fn watch(cluster: ClusterId, is_done: impl Fn(&LongRunningWork) -> bool) -> LongRunningWork {

@@ -344,7 +344,7 @@ fn is_about_the_cluster(status: &Status) -> bool {
 /// Fetches and saves the key of each cluster after its assignment, and drops expired responses. Never returns.
 pub(crate) async fn fetch_keys(backups: Arc<BackupService>, keys: Arc<ManagerKeys>) {
     loop {
-        tokio::time::sleep(FETCH_INTERVAL).await;
+        base_ticks::tick(FETCH_INTERVAL).await;
         keys.state.lock().responses.retain(|_, response| Instant::now() < response.expires_at);
         if backups.destination_id().is_none() {
             continue;

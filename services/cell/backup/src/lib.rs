@@ -79,8 +79,8 @@ pub use secrets::FILE_NAME as SECRETS_FILE;
 pub use view::HistoryMount;
 
 /// Interval between polls for new writes. It is short enough that the event ring buffers do not overflow in
-/// between.
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// between, and equals that of the cells' heartbeats, so that both share a wake-up.
+const POLL_INTERVAL: Duration = Duration::from_millis(150);
 /// Time that a change waits so that later changes can share its flush. Unless its flushes are spaced (`schedule`), a
 /// backup may lag by 10 s; the remainder is reserved for the flush itself or for an election.
 const FLUSH_DELAY: Duration = Duration::from_secs(4);
@@ -742,7 +742,7 @@ pub fn run(
         tasks.spawn(maintenance::wake_clusters_without_backup(backups.clone(), cell.clone()));
         let mut next_reread = Instant::now() + REREAD_INTERVAL;
         loop {
-            tokio::time::sleep(POLL_INTERVAL).await;
+            base_ticks::tick(POLL_INTERVAL).await;
             let now = Instant::now();
             let round = FlushRound::new(&backups, now);
             let open_clusters = cell.open_clusters();

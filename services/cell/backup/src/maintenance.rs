@@ -79,7 +79,7 @@ pub(crate) async fn wake_clusters_without_backup(backups: Arc<BackupService>, ce
     let mut searched_for = None;
     let mut next_search = Instant::now();
     loop {
-        tokio::time::sleep(WAKE_SPACING).await;
+        base_ticks::tick(WAKE_SPACING).await;
         let Some(current) = backups.destination_id() else { continue };
         if Some(current) == searched_for && Instant::now() < next_search {
             continue;

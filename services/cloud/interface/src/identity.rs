@@ -110,7 +110,7 @@ pub fn watch_identity_file(
 
 async fn reload_on_change(path: PathBuf, mut last_content: Vec<u8>, identity: ServerIdentity) {
     loop {
-        tokio::time::sleep(RELOAD_INTERVAL).await;
+        base_ticks::tick(RELOAD_INTERVAL).await;
         // An unreadable file counts as empty, so that it is reported once.
         let content = tokio::fs::read(&path).await.unwrap_or_default();
         if content == last_content {

@@ -15,7 +15,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use store_raft::{PeerStatus, PeerTransport, ResponseUrgency, TransportError};
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot};
 
 use crate::disk::SimulatedDisk;
 use crate::journal::{self, now_ms};
@@ -40,6 +40,8 @@ pub struct SimulatedNetwork {
     /// Packets in flight, indexed by destination cell.
     in_flight: [Vec<Packet>; CELLS],
     calls: u64,
+    /// For each cell, the statuses of its peers when it was last notified, and the notification.
+    statuses: [([Option<u64>; CELLS], Arc<Notify>); CELLS],
 }
 
 #[derive(Default)]
@@ -93,6 +95,12 @@ impl SimulatedNetwork {
             }
         }
 
+        let boots = self.links[cell].each_ref().map(|link| link.boot);
+        let (notified_boots, status_changed) = &mut self.statuses[cell];
+        if std::mem::replace(notified_boots, boots) != boots {
+            status_changed.notify_one();
+        }
+
         let mut calls = Vec::new();
         let has_arrived =
             |packet: &mut Packet| packet.due_ms <= now_ms && !self.cut.contains(&(packet.from, cell));
@@ -133,6 +141,8 @@ impl SimulatedNetwork {
     /// Breaks the connection from `from` to `to`, and drops some of its requests in flight.
     pub fn reset(&mut self, from: usize, to: usize) {
         self.links[from][to].reset();
+        // The link may be back by the next poll, which must then report a change.
+        self.statuses[from].0[to] = Some(u64::MAX);
         self.in_flight[to]
             .retain(|packet| packet.from != from || packet.request.is_none() || random::one_in(2));
     }
@@ -191,5 +201,9 @@ impl PeerTransport for SimulatedTransport {
     fn peer_status(&self, cell: CellId) -> PeerStatus {
         let boot = self.network.lock().links[self.cell][cell_number(cell)].boot;
         boot.map_or(PeerStatus::Down, |boot| PeerStatus::Up { boot })
+    }
+
+    fn status_changed(&self) -> BoxFuture<'_, ()> {
+        self.network.lock().statuses[self.cell].1.clone().notified_owned().boxed()
     }
 }

@@ -142,7 +142,7 @@ async fn wait_for_better_manager(
 ) -> Statuses {
     let mut was_worse = false;
     loop {
-        tokio::time::sleep(POLL_INTERVAL).await;
+        base_ticks::tick(POLL_INTERVAL).await;
         let statuses = get_statuses(link).await;
         let own = statuses.iter().find(|(manager, _)| manager.address == *followed);
         let own = own.and_then(|(_, status)| status.as_ref().ok());

@@ -95,7 +95,7 @@ async fn probe_loop(
         }
 
         backends.record(address, outcome, Instant::now());
-        tokio::time::sleep(PROBE_INTERVAL).await;
+        base_ticks::tick(PROBE_INTERVAL).await;
 
         // The managers may have given the address to another cell, which a new connection shows.
         if target != address && settings.has_changed().unwrap_or(false) {

@@ -37,7 +37,7 @@ pub(crate) async fn run(gateway: Gateway, link: FleetLink, state_file: PathBuf) 
             let call = async move { RoutingClient::new(channel).report_gateway_health(report).await };
             calls.push(tokio::time::timeout(REPORT_TIMEOUT, call));
         }
-        tokio::join!(join_all(calls), tokio::time::sleep(REPORT_INTERVAL));
+        tokio::join!(join_all(calls), base_ticks::tick(REPORT_INTERVAL));
     }
 }
 

@@ -322,6 +322,6 @@ async fn sleep_on_both_clocks(duration: Duration) {
     let started = Instant::now();
     let started_at = SystemTime::now();
     while started.elapsed() < duration && started_at.elapsed().unwrap_or_default() < duration {
-        tokio::time::sleep(TICK).await;
+        base_ticks::tick(TICK).await;
     }
 }

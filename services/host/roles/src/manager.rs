@@ -57,7 +57,7 @@ pub fn maintain_client_files(file: &ManagerFile, manager: &Manager, tasks: &Task
     tasks.spawn(async move {
         let mut is_failing = false;
         loop {
-            tokio::time::sleep(CA_CHECK_INTERVAL).await;
+            base_ticks::tick(CA_CHECK_INTERVAL).await;
             let bundle = manager.ca_bundle_pem();
             if bundle == written {
                 continue;

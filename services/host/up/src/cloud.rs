@@ -186,7 +186,7 @@ impl IdentityFile {
         tasks.spawn(async move {
             let mut was_failing = false;
             loop {
-                tokio::time::sleep(CA_CHECK_INTERVAL).await;
+                base_ticks::tick(CA_CHECK_INTERVAL).await;
                 let outcome = self.update(&manager, &mut stored);
                 if let (Err(error), false) = (&outcome, was_failing) {
                                         tracing::warn!(provider = self.name, error = %base_error::chain(&**error), "failed to renew the certificate; will retry");

@@ -82,7 +82,7 @@ impl DedicatedCells {
                 self.clone().start_all(added).await;
                 tokio::time::sleep(PLACEMENT_DELAY).await;
             }
-            tokio::time::sleep(POLL_INTERVAL).await;
+            base_ticks::tick(POLL_INTERVAL).await;
         }
     }
 

@@ -81,7 +81,7 @@ pub(super) fn share_client_files(layout: &DataDirLayout, tasks: &TaskGroup) {
     let mut result = share();
     tasks.spawn(async move {
         while result.is_ok() {
-            tokio::time::sleep(CA_CHECK_INTERVAL).await;
+            base_ticks::tick(CA_CHECK_INTERVAL).await;
             result = share();
         }
         if let Err(error) = result {

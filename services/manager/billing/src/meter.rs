@@ -99,7 +99,7 @@ impl UsageMeter {
         let mut prices_checked_at = state.now().checked_sub(CLEAN_UP_INTERVAL).unwrap_or_default();
 
         loop {
-            tokio::time::sleep(INSPECT_INTERVAL).await;
+            base_ticks::tick(INSPECT_INTERVAL).await;
             self.enqueue_changed_cells(&mut events).await?;
             let changed = state.meter.take();
             for batch in changed.chunks(BATCH_SIZE as usize) {

@@ -206,7 +206,7 @@ impl FleetAuthority {
 /// Keeps this manager's certificate valid. It needs no database. Never returns.
 pub async fn renew_own_certificate(state: Arc<CoreState>) {
     loop {
-        tokio::time::sleep(RENEWAL_CHECK_INTERVAL).await;
+        base_ticks::tick(RENEWAL_CHECK_INTERVAL).await;
         if let Err(error) = state.authority.renew_if_due() {
             tracing::error!(error = %base_error::chain(&error), "failed to renew the manager's certificate");
         }

@@ -145,7 +145,7 @@ pub fn run(state: Arc<CoreState>) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         let mut was_failing = false;
         loop {
-            tokio::time::sleep(ROUND_INTERVAL).await;
+            base_ticks::tick(ROUND_INTERVAL).await;
             let outcome = store(&state, None, EVENTS_PER_ROUND).await;
             if let Some(error) = outcome.as_ref().err().filter(|_| !was_failing) {
                 tracing::warn!(error = %base_error::chain(error), "failed to store refused requests; retrying");

@@ -135,7 +135,7 @@ pub(crate) async fn run(state: Arc<CoreState>) {
     let mut active: HashMap<String, AbortHandle> = HashMap::new();
 
     loop {
-        tokio::time::sleep(POLL_INTERVAL).await;
+        base_ticks::tick(POLL_INTERVAL).await;
         while tasks.try_join_next().is_some() {}
         active.retain(|_, task| !task.is_finished());
 

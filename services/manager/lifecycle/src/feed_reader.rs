@@ -170,7 +170,10 @@ async fn poll(state: &LifecycleState) {
     let mut failing = false;
     let mut trimmed_before = 0;
     loop {
-        let _ = tokio::time::timeout(POLL_INTERVAL, state.changes.hint.notified()).await;
+        tokio::select! {
+            () = base_ticks::tick(POLL_INTERVAL) => {}
+            () = state.changes.hint.notified() => {}
+        }
         let outcome = catch_up(state).await;
         match (&outcome, std::mem::replace(&mut failing, outcome.is_err())) {
             (Err(error), false) => tracing::warn!(

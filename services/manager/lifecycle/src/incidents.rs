@@ -69,7 +69,7 @@ pub(crate) async fn run(state: Arc<LifecycleState>) {
         if let Err(error) = recorder.run_round(&state).await {
             tracing::debug!(error = %base_error::chain(&error), "failed to record incidents");
         }
-        tokio::time::sleep(ROUND_INTERVAL).await;
+        base_ticks::tick(ROUND_INTERVAL).await;
     }
 }
 

@@ -73,7 +73,7 @@ pub(crate) async fn run(
         in_contact_since: None,
     };
     loop {
-        tokio::time::sleep(ROUND_INTERVAL).await;
+        base_ticks::tick(ROUND_INTERVAL).await;
         let view = view.borrow().clone();
         report.send_replace(view.map(|view| prober.run_round(&view, Instant::now())).unwrap_or_default());
     }

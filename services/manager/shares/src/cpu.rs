@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::sync::{Arc, LazyLock, Weak};
 
-use base_fair_cpu::{TenantShare, WATCHDOG_INTERVAL};
+use base_fair_cpu::TenantShare;
 use base_net::tasks::TaskGroup;
 use parking_lot::Mutex;
 
@@ -64,7 +64,7 @@ pub fn start_watchdog(tasks: &TaskGroup) -> std::io::Result<()> {
     let runtime = tokio::runtime::Handle::current();
     let watch = move || {
         while !stop.is_cancelled() {
-            std::thread::sleep(WATCHDOG_INTERVAL);
+            base_fair_cpu::wait_for_inspection();
             if forget_idle_parties() > 0 {
                 base_fair_cpu::inspect_threads();
                 // If a busy thread was the one that polls the sockets, the others sleep until a task wakes one.

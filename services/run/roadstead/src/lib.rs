@@ -116,6 +116,8 @@ fn run_in_runtime(cli: Cli, version: &'static str) -> Result<()> {
         None => Confinement::default(),
     };
 
+    base_ticks::align_ticks();
+
     // No panic handler is needed: tokio catches panics per task, so no runtime thread is lost, and the
     // default hook logs the location.
     let cpus = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);

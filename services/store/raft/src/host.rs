@@ -726,10 +726,8 @@ impl RaftHost {
 
 /// Periodically suspends unused Raft instances, until the host is dropped.
 async fn suspend_unused_loop(host: Weak<RaftHost>) {
-    let mut interval = tokio::time::interval(SUSPEND_CHECK_INTERVAL);
-    interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
-        interval.tick().await;
+        base_ticks::tick(SUSPEND_CHECK_INTERVAL).await;
         let Some(host) = host.upgrade() else { return };
         let idle = host.config.suspend_after;
         let writes = host.config.suspend_after_writes;

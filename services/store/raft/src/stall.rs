@@ -25,7 +25,8 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const SLOW_THRESHOLD: Duration = PROBE_INTERVAL;
 /// Time for which a disk still counts as slow after a stall. Peers whose disks paused too report their return by then.
 const SLOW_AFTER_STALL: Duration = Duration::from_millis(500);
-const CHECK_INTERVAL: Duration = Duration::from_millis(125);
+/// It equals the interval of the cells' heartbeats, so that both share a wake-up.
+const CHECK_INTERVAL: Duration = Duration::from_millis(150);
 
 /// Keeps `stalled` and `slow` up to date until the host is dropped.
 pub(crate) async fn run(host: Weak<RaftHost>, stalled: watch::Sender<bool>, slow: Arc<AtomicBool>) {
@@ -35,7 +36,7 @@ pub(crate) async fn run(host: Weak<RaftHost>, stalled: watch::Sender<bool>, slow
     let mut was_overdue = false;
 
     loop {
-        tokio::time::sleep(CHECK_INTERVAL).await;
+        base_ticks::tick(CHECK_INTERVAL).await;
         let Some(host) = host.upgrade() else { return };
 
         // A busy log tests the disk with its own writes.

@@ -3,17 +3,19 @@
 //! Groups have no timers, so the host checks whether the leader is alive, a membership change is incomplete,
 //! or a checkpoint is due. Checking a thousand quiet groups twenty times per second took a tenth of a CPU. A
 //! tick therefore visits only groups that are marked dirty. It visits all groups when the status of a cell
-//! that any group depends on changes.
+//! that any group depends on changes. Without either, there is no tick.
 //!
 //! Not here: the decisions (`failure_detector`), and elections (`election`).
 
 use std::collections::{HashMap, HashSet};
+use std::pin::pin;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use base_ids::{CellId, ClusterId};
 use openraft::async_runtime::WatchReceiver;
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::RaftHost;
@@ -21,6 +23,7 @@ use crate::failure_detector::DetectorAction;
 use crate::member::{RETRY_PAUSE, Raft, RaftMember};
 use crate::transport::{PeerStatus, PeerTransport};
 
+/// The shortest time between two ticks.
 const TICK_INTERVAL: Duration = Duration::from_millis(50);
 /// Interval between ticks that visit all groups, for conditions that depend only on time: an old log, a
 /// stalled snapshot or a due comparison.
@@ -34,6 +37,7 @@ pub(crate) struct ActiveGroups {
     /// A count per tenant, because a closing member may overlap with its successor.
     open: Mutex<HashMap<ClusterId, u32>>,
     dirty: Mutex<HashSet<ClusterId>>,
+    became_dirty: Notify,
 }
 
 impl ActiveGroups {
@@ -56,6 +60,7 @@ impl ActiveGroups {
     /// Schedules the group for the next tick.
     pub(crate) fn mark_dirty(&self, tenant: ClusterId) {
         self.dirty.lock().insert(tenant);
+        self.became_dirty.notify_one();
     }
 }
 
@@ -68,18 +73,27 @@ pub(crate) async fn run(
     active_groups: Arc<ActiveGroups>,
     transport: Arc<dyn PeerTransport>,
 ) {
-    let mut interval = tokio::time::interval(TICK_INTERVAL);
-    interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut assumed = AssumedStatuses::new();
-    let mut next_full = Instant::now();
+    let mut full_tick = pin!(base_ticks::tick(FULL_TICK_INTERVAL));
+    let mut earliest = Instant::now();
     loop {
-        interval.tick().await;
+        let is_full = tokio::select! {
+            biased;
+            () = &mut full_tick => true,
+            () = active_groups.became_dirty.notified() => false,
+            () = transport.status_changed() => false,
+        };
+        if Instant::now() < earliest {
+            tokio::time::sleep_until(earliest).await;
+        }
+
         let Some(host) = host.upgrade() else { return };
         let now = Instant::now();
+        earliest = now + TICK_INTERVAL;
         let mut due = std::mem::take(&mut *active_groups.dirty.lock());
-        if now >= next_full || assumed.iter().any(|(cell, status)| transport.peer_status(*cell) != *status) {
+        if is_full || assumed.iter().any(|(cell, status)| transport.peer_status(*cell) != *status) {
             assumed.clear();
-            next_full = now + FULL_TICK_INTERVAL;
+            full_tick.set(base_ticks::tick(FULL_TICK_INTERVAL));
             due.extend(active_groups.tenants());
         }
         for member in due.into_iter().filter_map(|tenant| host.opened_member(tenant)) {

@@ -53,4 +53,7 @@ pub trait PeerTransport: fmt::Debug + Send + Sync + 'static {
 
     /// Returns the last known status of `cell`. It is called often and must not do I/O.
     fn peer_status(&self, cell: CellId) -> PeerStatus;
+
+    /// Resolves when the status of a cell may have changed since the previous call resolved. There is one caller.
+    fn status_changed(&self) -> BoxFuture<'_, ()>;
 }

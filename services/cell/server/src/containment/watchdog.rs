@@ -9,7 +9,7 @@ use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use base_fair_cpu::{LongRunningWork, RunningWork, WATCHDOG_INTERVAL};
+use base_fair_cpu::{LongRunningWork, RunningWork};
 use base_ids::ClusterId;
 use fleet_rpc::cluster_fault::Cause;
 use tokio::runtime::Handle;
@@ -55,6 +55,7 @@ impl Watchdog {
 impl Drop for Watchdog {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
+        base_fair_cpu::wake_watchdogs();
         if let Some(thread) = self.thread.take() {
             // A panic has been logged already.
             let _ = thread.join();
@@ -66,7 +67,7 @@ fn watch(cell: &Arc<CellState>, runtime: &Handle, stall_timeout: Duration, stop:
     let mut warned_at: HashMap<ClusterId, Instant> = HashMap::new();
     let mut suspect = None;
     while !stop.load(Ordering::Relaxed) {
-        std::thread::sleep(WATCHDOG_INTERVAL);
+        base_fair_cpu::wait_for_inspection();
 
         // This comes first, because everything below may need a lock that the crashed thread holds.
         if let Some(crash) = base_crash::crashed_thread() {

@@ -49,16 +49,16 @@ pub(crate) async fn run(cell: Arc<CellState>) {
     loop {
         apply_mode(&cell);
 
-        let mut delay = CHECK_INTERVAL;
+        let mut has_failed = false;
         for (id, divergence) in cell.host.divergences() {
             if divergence.verdict == DivergenceVerdict::Minority
                 && let Err(error) = replace(&cell, id).await
             {
                 tracing::error!(cluster = %id, error = %base_error::chain(&error), "failed to set the replica aside; will retry");
-                delay = RETRY_DELAY;
+                has_failed = true;
             }
         }
-        tokio::time::sleep(delay).await;
+        if has_failed { tokio::time::sleep(RETRY_DELAY) } else { base_ticks::tick(CHECK_INTERVAL) }.await;
     }
 }
 

@@ -89,7 +89,7 @@ fn decide(observed: ObservedReplica, now_ms: i64) -> HibernationAction {
 /// Periodically hibernates unused clusters. Never returns.
 pub(crate) async fn run(shared: Arc<CellState>) {
     loop {
-        tokio::time::sleep(CHECK_INTERVAL).await;
+        base_ticks::tick(CHECK_INTERVAL).await;
         let idle = |hosted: &Arc<HostedCluster>| {
             let manual_delay = hosted.manual_hibernation_reason().map(|_| MANUAL_HIBERNATION_DELAY);
             let idle_threshold = manual_delay.or(hosted.activity_config().hibernate_after())?;

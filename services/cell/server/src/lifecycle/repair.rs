@@ -27,7 +27,7 @@ pub(crate) async fn repair(cell: Arc<CellState>) {
     let cell = &*cell;
     let mut rounds: BTreeMap<ClusterId, u64> = BTreeMap::new();
     loop {
-        tokio::time::sleep(REPAIR_INTERVAL).await;
+        base_ticks::tick(REPAIR_INTERVAL).await;
         let mut due: BTreeSet<ClusterId> =
             cell.replicas.ids_where(|state| state.damage().is_some()).into_iter().collect();
         due.extend(cell.host.removed_replicas().into_iter().map(|(id, _)| id));

@@ -196,7 +196,7 @@ fn needs_wake(mut current: ClusterAssignment, new: &ClusterAssignment) -> bool {
 pub(crate) async fn run_timers(shared: Arc<CellState>) {
     let permits = Arc::new(Semaphore::new(MAX_CONCURRENT_TIMER_WAKES));
     loop {
-        tokio::time::sleep(TIMER_CHECK_INTERVAL).await;
+        base_ticks::tick(TIMER_CHECK_INTERVAL).await;
         let now_ms = shared.clock.now().as_millisecond();
         let refuses_wakes = shared.memory.refuses_wakes();
 

@@ -65,7 +65,7 @@ impl MoveSchedule {
 pub(crate) async fn run(cell: Arc<CellState>) {
     let mut schedule = MoveSchedule::default();
     loop {
-        tokio::time::sleep(SAMPLE_INTERVAL).await;
+        base_ticks::tick(SAMPLE_INTERVAL).await;
         let due = schedule.due(candidates(&cell), Instant::now());
         let moves = stream::iter(due).map(|candidate| move_leadership(cell.clone(), candidate));
         let moved: Vec<Option<ClusterId>> = moves.buffer_unordered(MAX_CONCURRENT_MOVES).collect().await;

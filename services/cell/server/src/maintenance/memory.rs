@@ -12,7 +12,7 @@ use crate::process::resources;
 use crate::state::CellState;
 
 /// Interval between samples. Budgets are enforced in between, so it only delays eviction and load shedding.
-const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
+const SAMPLE_INTERVAL: Duration = crate::peers::HEARTBEAT_INTERVAL.saturating_mul(2);
 
 /// The cell's total is read from a dozen files and rarely changes.
 const TOTAL_INTERVAL: Duration = Duration::from_secs(10);
@@ -26,7 +26,7 @@ pub(crate) async fn run(cell: Arc<CellState>) {
     let mut total_read_at = Instant::now();
     let mut eviction: Option<JoinHandle<()>> = None;
     loop {
-        tokio::time::sleep(SAMPLE_INTERVAL).await;
+        base_ticks::tick(SAMPLE_INTERVAL).await;
 
         if total_read_at.elapsed() >= TOTAL_INTERVAL {
             total_bytes = resources::memory_total_bytes(cell.memory_limit_bytes).unwrap_or(total_bytes);

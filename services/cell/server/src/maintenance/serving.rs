@@ -23,7 +23,7 @@ use crate::state::CellState;
 pub(crate) async fn run(cell: Arc<CellState>) {
     let mut trackers = HashMap::new();
     loop {
-        tokio::time::sleep(SAMPLE_INTERVAL).await;
+        base_ticks::tick(SAMPLE_INTERVAL).await;
         let previous = cell.peers.own_health();
         let health = measure_health(&cell, Instant::now());
         cell.peers.set_own_health(health.clone());

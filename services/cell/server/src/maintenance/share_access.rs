@@ -19,7 +19,7 @@ use crate::replicas::access::approximate_bytes;
 use crate::state::CellState;
 
 /// Interval between checks for peers that have started or become reachable again.
-const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+const CHECK_INTERVAL: Duration = crate::peers::HEARTBEAT_INTERVAL.saturating_mul(2);
 /// Time limit for one request, including its connection on a slow link.
 const SEND_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -35,7 +35,10 @@ struct PeerQueue {
 pub(crate) async fn run(cell: Arc<CellState>) {
     let mut queues: HashMap<CellId, PeerQueue> = HashMap::new();
     loop {
-        let _ = tokio::time::timeout(CHECK_INTERVAL, cell.access_changed.notified()).await;
+        tokio::select! {
+            () = base_ticks::tick(CHECK_INTERVAL) => {}
+            () = cell.access_changed.notified() => {}
+        }
         let changed = std::mem::take(&mut *cell.changed_access.lock());
         for assignment in changed.into_iter().filter_map(|id| cell.replicas.assignment(id)) {
             for replica in assignment.replicas.iter().filter(|replica| replica.cell != cell.id) {

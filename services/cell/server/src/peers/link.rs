@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -15,7 +16,6 @@ use fleet_model::fleet::FleetRole;
 use fleet_rpc::peer_client::PeerClient;
 use fleet_rpc::peer_link_report::State as LinkState;
 use fleet_rpc::{PeerCall, PeerFrame, PeerHealth};
-use futures::future::BoxFuture;
 use parking_lot::{Mutex, RwLock};
 use store_raft::{RaftHost, ResponseUrgency, TransportError};
 use tokio::sync::{Notify, mpsc, oneshot, watch};
@@ -51,9 +51,10 @@ const CALL_QUEUE_CAPACITY: usize = 1024;
 /// Maximum number of frames queued for sending, in addition to those that HTTP/2 has in flight.
 const FRAME_QUEUE_CAPACITY: usize = 4;
 
-/// HTTP/2 flow control windows: the bytes that the other side may have in flight.
-const STREAM_WINDOW_BYTES: u32 = 8 << 20;
-const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
+/// HTTP/2 flow control windows: the bytes that the other side may have in flight. One stream carries the messages of
+/// many clusters.
+pub(crate) const STREAM_WINDOW_BYTES: u32 = 8 << 20;
+pub(crate) const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
 
 /// HTTP/2 keep-alive interval and timeout. Relayed streams survive missed heartbeats, because the cell may
 /// only be slow. If its machine is down, they are closed after twice this time.
@@ -82,6 +83,8 @@ pub(crate) struct PeerLink {
     session: RwLock<Option<LinkSession>>,
     /// Notified when a call finds no session, and when the cell's address is set.
     needed: Notify,
+    /// Notified when the cell's [`store_raft::PeerStatus`] may have changed. All links share it.
+    status_changed: Arc<Notify>,
     pending_calls: Mutex<HashMap<u64, PendingCall>>,
     next_call: AtomicU64,
     /// A heartbeat's number is the time of its sending, in microseconds after this instant.
@@ -112,7 +115,7 @@ struct PendingCall {
 }
 
 impl PeerLink {
-    pub(crate) fn new(cell: CellId, address: SocketAddr) -> PeerLink {
+    pub(crate) fn new(cell: CellId, address: SocketAddr, status_changed: Arc<Notify>) -> PeerLink {
         let now = Instant::now();
         PeerLink {
             cell,
@@ -120,6 +123,7 @@ impl PeerLink {
             address: watch::Sender::new(address),
             session: RwLock::default(),
             needed: Notify::new(),
+            status_changed,
             pending_calls: Mutex::default(),
             next_call: AtomicU64::new(1),
             created_at: now,
@@ -177,22 +181,28 @@ impl PeerLink {
 
         let health = Arc::new(CellHealth::from_message(health));
         *self.session.write() = Some(LinkSession { boot_id, health, calls });
+        self.status_changed.notify_one();
     }
 
     fn record_frame(&self, frame: &PeerFrame) {
         let now = Instant::now();
         let round_trip = (now - self.created_at).saturating_sub(Duration::from_micros(frame.beat));
         let mut history = self.history.lock();
-        history.last_received = now;
+        let silence = now - std::mem::replace(&mut history.last_received, now);
         if frame.beat > 0 && round_trip <= FAST_ROUND_TRIP {
             history.last_fast = now;
         }
         drop(history);
+        if silence >= HEARTBEAT_TIMEOUT {
+            // The frame has overtaken the timeout, but the cell has counted as down for a moment.
+            self.status_changed.notify_one();
+        }
 
         let Some(health) = &frame.health else { return };
         if let Some(session) = &mut *self.session.write() {
             session.health = Arc::new(CellHealth::from_message(health));
         }
+        self.status_changed.notify_one();
         if health.disk_stalled {
             self.fail_pending_calls("its disk does not respond");
         }
@@ -313,6 +323,9 @@ pub(crate) async fn run(link: Arc<PeerLink>, peers: Arc<PeerNetwork>) {
             Err(reason) => reason,
         };
         failure = link.session.write().take().is_none().then_some((known, at));
+        if failure.is_none() {
+            link.status_changed.notify_one();
+        }
         link.fail_pending_calls(&ended);
 
         // Log each reason once per outage. `maintenance::serving` warns if the link stays down.
@@ -355,11 +368,12 @@ impl PeerNetwork {
 
 enum Never {}
 
-/// Runs the tasks of gRPC and HTTP/2 inside the link's task, so that a frame passes between no threads.
-struct SessionExecutor(TaskMultiplexer);
+/// Runs the tasks of gRPC and HTTP/2 inside their connection's task, so that a frame passes between no threads.
+#[derive(Clone)]
+pub(crate) struct SessionExecutor(pub(crate) TaskMultiplexer);
 
-impl hyper::rt::Executor<BoxFuture<'static, ()>> for SessionExecutor {
-    fn execute(&self, task: BoxFuture<'static, ()>) {
+impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for SessionExecutor {
+    fn execute(&self, task: F) {
         self.0.spawn(task);
     }
 }
@@ -429,8 +443,7 @@ async fn send_frames(
     frames: mpsc::Sender<PeerFrame>,
     mut compressor: Option<CallCompressor>,
 ) -> String {
-    let mut heartbeat_ticks = tokio::time::interval(HEARTBEAT_INTERVAL);
-    heartbeat_ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut heartbeat = pin!(tokio::time::sleep(Duration::ZERO));
     let mut announced_address = None;
     let mut announced = HashMap::new();
     let mut tunnel_changes = peers.local_tunnel_changes.subscribe();
@@ -443,7 +456,8 @@ async fn send_frames(
                 Some(call) => frame.calls.push(call),
                 None => return "closed".to_owned(),
             },
-            _ = heartbeat_ticks.tick() => {
+            () = &mut heartbeat => {
+                heartbeat.set(base_ticks::tick(HEARTBEAT_INTERVAL));
                 frame.beat = (link.created_at.elapsed().as_micros() as u64).max(1);
                 // A starting cell learns its address from the manager, possibly after it has connected.
                 let address = peers.local_address();
@@ -521,7 +535,11 @@ async fn heartbeat_timeout(link: &PeerLink) {
         let Some(remaining) = HEARTBEAT_TIMEOUT.checked_sub(last_received.elapsed()) else {
             return link.history.lock().stability.record_silence(last_received + HEARTBEAT_TIMEOUT);
         };
-        tokio::time::sleep(remaining.max(Duration::from_millis(10))).await;
+        // While frames arrive, this needs no wake-up of its own.
+        match remaining > HEARTBEAT_INTERVAL {
+            true => base_ticks::tick(HEARTBEAT_INTERVAL).await,
+            false => tokio::time::sleep(remaining.max(Duration::from_millis(10))).await,
+        }
     }
 }
 
@@ -532,7 +550,7 @@ mod tests {
     /// Returns a link whose connection accepts frames only as fast as the test reads them.
     fn connected() -> (Arc<PeerLink>, mpsc::Receiver<PeerFrame>) {
         let peers = crate::peers::tests::peers();
-        let link = Arc::new(PeerLink::new(CellId::generate(), ([127, 0, 0, 1], 1).into()));
+        let link = Arc::new(PeerLink::new(CellId::generate(), ([127, 0, 0, 1], 1).into(), Arc::default()));
         let ((calls, queue), (frames, outbound)) =
             (mpsc::channel(CALL_QUEUE_CAPACITY), mpsc::channel(FRAME_QUEUE_CAPACITY));
         link.begin_session(1, &PeerHealth::default(), calls);
@@ -563,6 +581,22 @@ mod tests {
         assert_eq!(link.fault(Instant::now() + DOWN_AFTER), Some(LinkState::Down));
         link.begin_session(1, &PeerHealth::default(), mpsc::channel(1).0);
         assert_eq!(link.fault(Instant::now()), Some(LinkState::Unstable));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn every_change_of_the_status_is_announced() {
+        let (link, _frames) = connected();
+        let is_announced = || futures::FutureExt::now_or_never(link.status_changed.notified()).is_some();
+        assert!(is_announced(), "the session has begun");
+        link.record_frame(&PeerFrame::default());
+        assert!(!is_announced(), "a heartbeat changes nothing");
+
+        tokio::time::advance(HEARTBEAT_TIMEOUT).await;
+        link.record_frame(&PeerFrame::default());
+        assert!(is_announced(), "the cell is back");
+        let health = Some(PeerHealth { disk_stalled: true, ..PeerHealth::default() });
+        link.record_frame(&PeerFrame { health, ..PeerFrame::default() });
+        assert!(is_announced(), "its disk has stalled");
     }
 
     #[tokio::test(start_paused = true)]

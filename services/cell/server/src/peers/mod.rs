@@ -37,7 +37,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use parking_lot::{Mutex, RwLock};
 use store_raft::{PeerStatus, PeerTransport, ResponseUrgency, TransportError};
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use crate::peers::health::{CellHealth, LinkMap};
@@ -69,6 +69,8 @@ pub(crate) struct PeerNetwork {
     address: OnceLock<SocketAddr>,
     fleet: FleetLink,
     links: RwLock<HashMap<CellId, Arc<PeerLink>>>,
+    /// See [`PeerTransport::status_changed`].
+    status_changed: Arc<Notify>,
     /// The health report that this cell sends to its peers.
     own_health: Mutex<Arc<CellHealth>>,
     /// The nodes whose tunnel ends at this cell, by cluster, together with that cluster's cells.
@@ -108,6 +110,7 @@ impl PeerNetwork {
             address: OnceLock::new(),
             fleet,
             links: RwLock::default(),
+            status_changed: Arc::default(),
             own_health: Mutex::default(),
             local_tunnels: Mutex::default(),
             local_tunnel_changes: watch::Sender::new(0),
@@ -143,7 +146,7 @@ impl PeerNetwork {
     ) -> Arc<PeerLink> {
         let mut links = self.links.write();
         let link = links.entry(cell).or_insert_with(|| {
-            let link = Arc::new(PeerLink::new(cell, address));
+            let link = Arc::new(PeerLink::new(cell, address, self.status_changed.clone()));
             self.tasks.spawn(link::run(link.clone(), self.clone()));
             link
         });
@@ -352,6 +355,10 @@ impl PeerTransport for PeerNetwork {
             Some(boot) => PeerStatus::Up { boot },
             None => PeerStatus::Down,
         }
+    }
+
+    fn status_changed(&self) -> BoxFuture<'_, ()> {
+        self.status_changed.notified().boxed()
     }
 }
 

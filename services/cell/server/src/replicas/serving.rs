@@ -10,12 +10,13 @@ use std::time::Duration;
 use base_ids::ClusterId;
 use fleet_rpc::replica_health::Obstacle;
 
-pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
+/// Every sample shares its wake-up with a heartbeat.
+pub(crate) const SAMPLE_INTERVAL: Duration = crate::peers::HEARTBEAT_INTERVAL.saturating_mul(2);
 
 /// A replica is cut off after 1.5 s without a leader. An election, a transfer or a wake takes less.
-const CUT_OFF_SAMPLES: u32 = 6;
+const CUT_OFF_SAMPLES: u32 = 5;
 /// A replica is behind if an entry is still not applied 3 s after it was known.
-const BEHIND_SAMPLES: u32 = 12;
+const BEHIND_SAMPLES: u32 = 10;
 
 /// The replicas of a cell that cannot serve.
 #[derive(Debug, Default, PartialEq, Eq)]

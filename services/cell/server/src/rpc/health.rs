@@ -63,7 +63,7 @@ pub(crate) fn watch(cell: Arc<CellState>) -> impl Stream<Item = HealthUpdate> + 
         let mut samples = 0;
         loop {
             if sent.providers.is_some() {
-                tokio::time::sleep(SAMPLE_INTERVAL).await;
+                base_ticks::tick(SAMPLE_INTERVAL).await;
             }
             let current = sample(&cell);
             let mut update = difference(&sent, &current);

@@ -126,7 +126,7 @@ pub fn reports(state: &LifecycleState, members: &[FleetMember], cells: &[CellRow
 /// Never returns. Every manager runs it.
 pub(crate) async fn run(state: Arc<LifecycleState>) {
     loop {
-        tokio::time::sleep(ROUND_INTERVAL).await;
+        base_ticks::tick(ROUND_INTERVAL).await;
         run_round(&state).await;
     }
 }

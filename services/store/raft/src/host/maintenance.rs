@@ -56,7 +56,7 @@ pub(super) async fn run(host: Weak<RaftHost>) {
     let mut last_attempts = HashMap::new();
     let mut alarmed = HashSet::new();
     loop {
-        tokio::time::sleep(MAINTENANCE_INTERVAL).await;
+        base_ticks::tick(MAINTENANCE_INTERVAL).await;
         let Some(host) = host.upgrade() else { return };
         log_quota_alarms(&host, &mut alarmed);
         match host.log.is_accepting() {

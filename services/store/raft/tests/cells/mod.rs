@@ -181,6 +181,11 @@ impl PeerTransport for TestTransport {
         .boxed()
     }
 
+    fn status_changed(&self) -> BoxFuture<'_, ()> {
+        // Tests change the network in many ways, so any moment counts as a change.
+        tokio::time::sleep(Duration::from_millis(50)).boxed()
+    }
+
     fn peer_status(&self, cell: CellId) -> PeerStatus {
         if self.is_dead() || self.net.cannot_call(self.me, cell) || self.net.is_cut(cell, self.me) {
             return PeerStatus::Down;

@@ -159,6 +159,10 @@ impl PeerTransport for UnresponsiveTransport {
     fn peer_status(&self, _: CellId) -> PeerStatus {
         PeerStatus::Up { boot: 1 }
     }
+
+    fn status_changed(&self) -> BoxFuture<'_, ()> {
+        Box::pin(std::future::pending())
+    }
 }
 
 /// Returns a checksum of each tenant's entries, revisions and history.
