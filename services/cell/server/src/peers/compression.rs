@@ -7,12 +7,17 @@
 //! Start at [`CallCompressor::compress`]. `cells.proto` describes the format.
 
 use std::collections::HashMap;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use base_ids::CellId;
 use bytes::Bytes;
 use fleet_rpc::{PeerCall, PeerFrame};
+use parking_lot::Mutex;
 use store_raft::RaftHost;
 use tokio::time::Instant;
+
+use crate::peers::MAX_BATCH_CALLS;
 
 /// The collection whose writes are compressed.
 const LEASES: &str = "leases";
@@ -23,6 +28,8 @@ const DICTIONARY_BYTES: usize = 8 << 10;
 const MAX_MESSAGE_BYTES: usize = DICTIONARY_BYTES / 2;
 /// Bounds the dictionaries of one connection at 32 MiB. Further clusters are not compressed.
 const MAX_DICTIONARIES: usize = 4096;
+/// A cell uses one stream, but some earlier ones may not have timed out yet.
+const MAX_STREAMS_PER_CELL: usize = 4;
 /// Interval at which all dictionaries are dropped, so that clusters which have become quiet use no memory.
 const RESET_INTERVAL: Duration = Duration::from_secs(300);
 
@@ -85,9 +92,33 @@ impl CallCompressor {
     }
 }
 
-/// The receiver's state: the ID and the dictionary of each cluster, in the order of their numbers.
+/// The receiver's state for one stream.
+pub(crate) struct CallDecompressor(Arc<Mutex<ReceivedClusters>>);
+
+/// The ID and the dictionary of each cluster, in the order of their numbers. `None` if newer streams have displaced it.
+type ReceivedClusters = Option<Vec<(Bytes, Dictionary)>>;
+
+/// Limits the dictionaries of each other cell, however many streams it opens.
 #[derive(Default)]
-pub(crate) struct CallDecompressor(Vec<(Bytes, Dictionary)>);
+pub(crate) struct DecompressorPool(Mutex<HashMap<CellId, Vec<Weak<Mutex<ReceivedClusters>>>>>);
+
+impl DecompressorPool {
+    /// Returns the decompressor for a new stream. If `cell` has too many, its oldest one fails from now on.
+    pub(crate) fn open(&self, cell: CellId) -> CallDecompressor {
+        let mut cells = self.0.lock();
+        let streams = cells.entry(cell).or_default();
+        streams.retain(|stream| stream.strong_count() > 0);
+        if streams.len() >= MAX_STREAMS_PER_CELL
+            && let Some(oldest) = streams.remove(0).upgrade()
+        {
+            *oldest.lock() = None;
+        }
+
+        let clusters = Arc::new(Mutex::new(Some(Vec::new())));
+        streams.push(Arc::downgrade(&clusters));
+        CallDecompressor(clusters)
+    }
+}
 
 #[derive(Debug, thiserror::Error)]
 #[error("a compressed call is invalid")]
@@ -98,34 +129,41 @@ impl CallDecompressor {
     ///
     /// # Errors
     /// After an error, the dictionaries differ from the sender's, so the connection must be closed.
-    pub(crate) fn decompress(&mut self, frame: &mut PeerFrame) -> Result<(), InvalidCallError> {
-        if frame.reset_dictionaries {
-            self.0 = Vec::new();
+    pub(crate) fn decompress(&self, frame: &mut PeerFrame) -> Result<(), InvalidCallError> {
+        // A call can expand a hundredfold.
+        if frame.calls.len() > MAX_BATCH_CALLS && frame.calls.iter().any(|call| call.cluster_number > 0) {
+            return Err(InvalidCallError);
+        }
+
+        let mut clusters = self.0.lock();
+        if let Some(clusters) = clusters.as_mut().filter(|_| frame.reset_dictionaries) {
+            *clusters = Vec::new();
         }
         let mut numbered = frame.calls.iter_mut().filter(|call| call.cluster_number > 0);
-        numbered.try_for_each(|call| self.decompress_call(call).ok_or(InvalidCallError))
+        numbered.try_for_each(|call| decompress_call(&mut clusters, call).ok_or(InvalidCallError))
     }
+}
 
-    fn decompress_call(&mut self, call: &mut PeerCall) -> Option<()> {
-        let index = call.cluster_number as usize - 1;
-        if !call.cluster_id.is_empty() {
-            let id = <[u8; 16]>::try_from(&*call.cluster_id).ok()?;
-            (index == self.0.len() && index < MAX_DICTIONARIES).then_some(())?;
-            // A slice would keep the whole frame in memory.
-            self.0.push((Bytes::copy_from_slice(&id), Dictionary::default()));
-        }
-        let (id, dictionary) = self.0.get_mut(index)?;
-        call.cluster_id = id.clone();
-
-        let length = call.uncompressed_bytes as usize;
-        if length > 0 {
-            (length <= MAX_MESSAGE_BYTES).then_some(())?;
-            let message = lz4_flex::block::decompress_with_dict(&call.message, length, &dictionary.0).ok()?;
-            dictionary.add(&message);
-            call.message = message.into();
-        }
-        Some(())
+fn decompress_call(clusters: &mut ReceivedClusters, call: &mut PeerCall) -> Option<()> {
+    let clusters = clusters.as_mut()?;
+    let index = call.cluster_number as usize - 1;
+    if !call.cluster_id.is_empty() {
+        let id = <[u8; 16]>::try_from(&*call.cluster_id).ok()?;
+        (index == clusters.len() && index < MAX_DICTIONARIES).then_some(())?;
+        // A slice would keep the whole frame in memory.
+        clusters.push((Bytes::copy_from_slice(&id), Dictionary::default()));
     }
+    let (id, dictionary) = clusters.get_mut(index)?;
+    call.cluster_id = id.clone();
+
+    let length = call.uncompressed_bytes as usize;
+    if length > 0 {
+        (length <= MAX_MESSAGE_BYTES).then_some(())?;
+        let message = lz4_flex::block::decompress_with_dict(&call.message, length, &dictionary.0).ok()?;
+        dictionary.add(&message);
+        call.message = message.into();
+    }
+    Some(())
 }
 
 #[cfg(test)]
@@ -144,7 +182,7 @@ mod tests {
     fn only_renewals_of_the_same_cluster_shorten_a_message() {
         let start = Instant::now();
         let mut compressor = CallCompressor::new(start);
-        let mut decompressor = CallDecompressor::default();
+        let decompressor = DecompressorPool::default().open(CellId::generate());
         let random: Vec<u8> = (0..800).map(|_| rand::random()).collect();
         let [renewal, secret] = [b"L", b"S"].map(|kind| [kind, random.as_slice()].concat());
 
@@ -171,13 +209,19 @@ mod tests {
     #[test]
     fn a_hostile_cell_cannot_exhaust_memory() {
         let numbered = |cluster_number| PeerCall { cluster_number, ..call(1, b"") };
+        let accepts = |stream: &CallDecompressor, calls| {
+            stream.decompress(&mut PeerFrame { calls, ..PeerFrame::default() }).is_ok()
+        };
+        let pool = DecompressorPool::default();
+        let cell = CellId::generate();
+
         let bomb = lz4_flex::compress(&[0; MAX_MESSAGE_BYTES + 1]);
         let too_large = MAX_MESSAGE_BYTES as u32 + 1;
         for (case, calls) in [
             ("an undefined number", vec![PeerCall { cluster_id: Bytes::new(), ..numbered(1) }]),
             ("a skipped number", vec![numbered(2)]),
             ("a long ID", vec![PeerCall { cluster_id: vec![1; 17].into(), ..numbered(1) }]),
-            ("too many numbers", (1..=MAX_DICTIONARIES as u32 + 1).map(numbered).collect()),
+            ("too many calls", (1..=MAX_BATCH_CALLS as u32 + 1).map(numbered).collect()),
             (
                 "a large message",
                 vec![PeerCall { message: bomb.into(), uncompressed_bytes: too_large, ..numbered(1) }],
@@ -187,8 +231,16 @@ mod tests {
                 vec![PeerCall { message: vec![0xff; 9].into(), uncompressed_bytes: 99, ..numbered(1) }],
             ),
         ] {
-            let mut frame = PeerFrame { calls, ..PeerFrame::default() };
-            assert!(CallDecompressor::default().decompress(&mut frame).is_err(), "{case}");
+            assert!(!accepts(&pool.open(cell), calls), "{case}");
         }
+
+        let stream = pool.open(cell);
+        let accepted = (1..).take_while(|number| accepts(&stream, vec![numbered(*number)])).count();
+        assert_eq!(accepted, MAX_DICTIONARIES);
+
+        let of_other_cell = pool.open(CellId::generate());
+        let newer: Vec<_> = (0..MAX_STREAMS_PER_CELL).map(|_| pool.open(cell)).collect();
+        assert!(stream.0.lock().is_none(), "the oldest stream has lost its dictionaries");
+        assert!(newer.iter().chain([&of_other_cell]).all(|stream| accepts(stream, vec![numbered(1)])));
     }
 }

@@ -40,6 +40,7 @@ use store_raft::{PeerStatus, PeerTransport, ResponseUrgency, TransportError};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
+use crate::peers::compression::DecompressorPool;
 use crate::peers::health::{CellHealth, LinkMap};
 use crate::peers::link::PeerLink;
 
@@ -81,6 +82,7 @@ pub(crate) struct PeerNetwork {
     /// stream.
     remote_tunnels: RwLock<HashMap<(ClusterId, CellId), RemoteTunnels>>,
     next_exchange: AtomicU64,
+    pub(crate) decompressors: DecompressorPool,
     tasks: TaskGroup,
 }
 
@@ -116,6 +118,7 @@ impl PeerNetwork {
             local_tunnel_changes: watch::Sender::new(0),
             remote_tunnels: RwLock::default(),
             next_exchange: AtomicU64::new(0),
+            decompressors: DecompressorPool::default(),
             tasks: tasks.clone(),
         })
     }

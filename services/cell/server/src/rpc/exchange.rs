@@ -21,7 +21,6 @@ use tokio::time::Instant;
 use tonic::Streaming;
 
 use crate::assignments::ClusterAssignment;
-use crate::peers::compression::CallDecompressor;
 use crate::peers::{MAX_BATCH_BYTES, MAX_BATCH_CALLS, parse_cluster_id, root_cause};
 use crate::state::CellState;
 
@@ -111,7 +110,7 @@ impl Exchange {
         let slots = Arc::new(Semaphore::new(MAX_CONCURRENT_CALLS));
         let mut reported_health = None;
         let mut checked_at = Instant::now();
-        let mut decompressor = CallDecompressor::default();
+        let decompressor = peers.decompressors.open(from);
         while let Some(mut frame) = inbox.next_frame().await {
             if let Err(error) = decompressor.decompress(&mut frame) {
                 let cell = peers.name_of(from);
