@@ -43,10 +43,25 @@ async fn audit_events_outlast_the_process_while_the_store_is_away() -> Result<()
         let path = format!("/api/v1/organizations/demo/clusters/demo/audit-events?name={name}");
         let search = async || Ok(demo.fleet.client()?.get::<Value>(&path).await?);
         let log = WAIT.until("the event is stored", search, |log| log["items"][0].is_object()).await?;
-        ensure!(log["items"][1].is_null(), "{log}");
-        ensure!(log["gaps"][0].is_string() == is_crash, "only a crash can interrupt a request: {log}");
+        ensure!(log["items"][1].is_null(), "the event was stored twice: {log}");
     }
-    Ok(())
+
+    // A read leaves the backup current, so only its event is a reason to open the cluster again.
+    let written = demo.create("last").await?;
+    WAIT.until_true("the backup is current", async || Ok(demo.backed_up_revision().await? >= written))
+        .await?;
+    WAIT.until_true("earlier events are stored", async || Ok(demo.spooled_bytes().is_empty())).await?;
+    fs::rename(&store, &away)?;
+    demo.api.call(Method::GET, "/api/v1/namespaces/default/secrets/read", None).await?;
+    WAIT.until_true("the event is on the disk", async || Ok(!demo.spooled_bytes().is_empty())).await?;
+    demo.fleet.cli("cluster hibernate demo --yes")?;
+    demo.fleet.stop()?;
+    fs::rename(&away, &store)?;
+    demo.fleet.restart()?;
+    WAIT.until_true("the event of a hibernated cluster is stored", async || {
+        Ok(demo.spooled_bytes().is_empty())
+    })
+    .await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

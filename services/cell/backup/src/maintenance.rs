@@ -74,7 +74,7 @@ pub(crate) async fn prune(backups: Arc<BackupService>, cell: Arc<dyn CellReplica
 
 /// Wakes hibernated clusters whose state is not known to be at the current destination; opening a cluster
 /// backs it up. That is the case after an outage of the object store, and after a change of its location.
-/// Never returns.
+/// It also wakes those whose audit events are only on the disk. Never returns.
 pub(crate) async fn wake_clusters_without_backup(backups: Arc<BackupService>, cell: Arc<dyn CellReplicas>) {
     let mut searched_for = None;
     let mut next_search = Instant::now();
@@ -84,7 +84,8 @@ pub(crate) async fn wake_clusters_without_backup(backups: Arc<BackupService>, ce
         if Some(current) == searched_for && Instant::now() < next_search {
             continue;
         }
-        for id in cell.hibernated_without_backup(current) {
+        let with_events = backups.audit.unread_clusters().into_iter().filter(|id| cell.is_hibernated(*id));
+        for id in with_events.chain(cell.hibernated_without_backup(current)).collect::<HashSet<_>>() {
             match backups.run_blocking(&backups.flushes, Some(id), move |store| store.windows(id)).await {
                 // `get_or_wake` logs its own failures.
                 Ok(_) => drop(cell.get_or_wake(id).await),

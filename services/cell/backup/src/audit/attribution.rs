@@ -65,8 +65,11 @@ impl BackupService {
             return users;
         }
 
-        let flushes = cells.into_iter().map(|cell| self.peers.flush_audit(cell, hosted.id()));
-        let _ = tokio::time::timeout(FLUSH_TIMEOUT, join_all(flushes)).await;
+        let flush_peers = async {
+            let _permit = self.audit.peer_flushes.acquire(hosted.id()).await;
+            join_all(cells.into_iter().map(|cell| self.peers.flush_audit(cell, hosted.id()))).await
+        };
+        let _ = tokio::time::timeout(FLUSH_TIMEOUT, flush_peers).await;
         self.search_log(hosted.id(), writes).await
     }
 

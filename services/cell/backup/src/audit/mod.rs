@@ -66,6 +66,8 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
 const QUEUE_RETENTION: Duration = Duration::from_secs(600);
 /// Threads for appends. They are separate from those of backups, which are more urgent.
 const MAX_CONCURRENT_APPENDS: usize = 16;
+/// Each request to another cell takes one of the 32 connections that it accepts from this one.
+const MAX_CONCURRENT_PEER_FLUSHES: usize = 8;
 
 /// Holds the cell's epoch between a clean stop and the next start.
 const EPOCH_FILE: &str = "audit-epoch";
@@ -78,6 +80,7 @@ pub struct AuditService {
     queues: Mutex<HashMap<ClusterId, Arc<AuditQueue>>>,
     shared: Arc<SharedAuditState>,
     appends: KeyedLimiter<Option<ClusterId>>,
+    peer_flushes: KeyedLimiter<ClusterId>,
     writer: u64,
     /// Changes after every stop that may have lost events. The next append to each log then records a gap.
     epoch: u64,
@@ -139,12 +142,6 @@ struct QueueState {
 impl QueueState {
     fn is_empty(&self) -> bool {
         self.lines.is_empty() && self.dropped.is_empty() && self.flushing_dropped.is_empty()
-    }
-
-    /// Returns true if the queue's file has everything that is not stored.
-    fn survives_exit(&self) -> bool {
-        let is_spooled = self.lines.is_empty() || self.spooled_bytes == Some(self.lines.len());
-        is_spooled && self.dropped.is_empty() && self.flushing_dropped.is_empty()
     }
 
     /// Adds an event. Returns false, and counts the event as dropped, if its sender has used up its share.
@@ -308,6 +305,7 @@ impl AuditService {
                 spool_needed: Notify::new(),
             }),
             appends: KeyedLimiter::new(1).with_total(MAX_CONCURRENT_APPENDS),
+            peer_flushes: KeyedLimiter::new(1).with_total(MAX_CONCURRENT_PEER_FLUSHES),
             writer: cell.as_uuid().as_u64_pair().1,
             epoch: saved.filter(|_| std::fs::remove_file(&epoch_file).is_ok()).unwrap_or_else(rand::random),
             epoch_file,
@@ -334,6 +332,11 @@ impl AuditService {
 
     fn existing_queue(&self, id: ClusterId) -> Option<Arc<AuditQueue>> {
         self.queues.lock().get(&id).cloned()
+    }
+
+    /// Returns the clusters whose events from an earlier process are stored only after they have opened.
+    pub(crate) fn unread_clusters(&self) -> Vec<ClusterId> {
+        self.shared.spool.unread()
     }
 
     pub(crate) fn reread_keys(&self) {
@@ -467,8 +470,10 @@ impl BackupService {
 
             // The next process must find exactly the events that were not stored.
             *self.audit.shared.unspooled.lock() = queues.values().cloned().collect();
-            let is_written = timeout(FLUSH_TIMEOUT, self.audit.update_spool()).await.is_ok();
-            if is_written && queues.values().all(|queue| queue.state.lock().survives_exit()) {
+            let _ = timeout(FLUSH_TIMEOUT, self.audit.update_spool()).await;
+
+            // A file can become unreadable, for example with a rebuilt replica, so only stored events count as safe.
+            if queues.values().all(|queue| queue.state.lock().is_empty()) {
                 // Without the file, the next start only records gaps that may not exist.
                 let _ = tokio::fs::write(&self.audit.epoch_file, self.audit.epoch.to_string()).await;
             }

@@ -52,6 +52,10 @@ impl Spool {
         Spool { directory, unread: Mutex::new(unread) }
     }
 
+    pub(super) fn unread(&self) -> Vec<ClusterId> {
+        self.unread.lock().iter().copied().collect()
+    }
+
     pub(super) fn has_unread(&self, id: ClusterId) -> bool {
         self.unread.lock().contains(&id)
     }
