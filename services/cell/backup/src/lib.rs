@@ -546,6 +546,19 @@ impl BackupService {
         })
     }
 
+    /// Backs up the writes that a leader has committed for other replicas after [`BackupService::flush_before_closing`].
+    /// Call it when its group has closed. Its successor cannot be relied on, because that cell may be stopping too.
+    pub fn flush_after_closing<'a>(&'a self, hosted: &'a dyn OpenCluster) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            let has_failed = self.closed_behind.lock().contains_key(&hosted.id());
+            let has_changes = hosted.backup().backlog.collect(hosted.group().space()).is_some();
+            if self.is_enabled() && !hosted.id().is_canary() && has_changes && !has_failed {
+                // A running successor may have flushed first, or else does so within seconds.
+                let _ = timeout(CLOSING_FLUSH_TIMEOUT, self.write_backup(hosted)).await;
+            }
+        })
+    }
+
     /// Moves what protects the backups on this cell to the newest key-encryption key: it rewraps the saved
     /// secrets of the fleet, or reloads the cell's own backup key. A cell without clusters must do this too,
     /// for clusters assigned to it later.
@@ -634,50 +647,49 @@ impl BackupService {
     }
 
     async fn flush_once(&self, hosted: &dyn OpenCluster) -> Result<(), RestoreError> {
+        tokio::select! {
+            biased;
+            () = hosted.backup().closed.cancelled() => Err(RestoreError::Interrupted),
+            outcome = self.write_backup(hosted) => outcome,
+        }
+    }
+
+    async fn write_backup(&self, hosted: &dyn OpenCluster) -> Result<(), RestoreError> {
         if let Some(last) = history::paused_at(hosted.group().space()) {
             return Err(BackupError::Diverged(last).into());
         }
 
-        let flush = async {
-            let flush_guard = hosted.backup().flush_lock.clone().lock_owned().await;
-            // If the destination changes from here on, the next poll sees the old ID and flushes again.
-            let destination = self.destination_id();
-            if hosted.backup().schedule.lock().flushed_to != destination {
-                hosted.backup().backlog.forget_manifest();
-            }
-
-            let started = Instant::now();
-            let id = hosted.id();
-            let space = hosted.group().space().clone();
-            let backup_state = hosted.backup().clone();
-            let clock = self.clock.clone();
-            let max_bytes = hosted.max_backup_bytes();
-            let flushed = self.run_blocking(&self.flushes, Some(id), move |store| {
-                let _flush_guard = flush_guard;
-                let store =
-                    store.limited_to(max_bytes).keeping(&backup_state.gate.needed_generations(&space));
-                store.flush(id, &backup_state.backlog, &space, clock.now().as_millisecond())?;
-                let mut schedule = backup_state.schedule.lock();
-                schedule.flushed_to = destination;
-                schedule.timing.flushed_at = Some(started);
-                schedule.is_awaited = false;
-                Ok(())
-            });
-
-            let outcome = flushed.await;
-            // Even a failed flush may have left objects to prune.
-            self.next_prune_ms.lock().remove(&id);
-            if outcome.is_ok() {
-                self.closed_behind.lock().remove(&id);
-            }
-            outcome
-        };
-
-        tokio::select! {
-            biased;
-            () = hosted.backup().closed.cancelled() => Err(RestoreError::Interrupted),
-            outcome = flush => outcome,
+        let flush_guard = hosted.backup().flush_lock.clone().lock_owned().await;
+        // If the destination changes from here on, the next poll sees the old ID and flushes again.
+        let destination = self.destination_id();
+        if hosted.backup().schedule.lock().flushed_to != destination {
+            hosted.backup().backlog.forget_manifest();
         }
+
+        let started = Instant::now();
+        let id = hosted.id();
+        let space = hosted.group().space().clone();
+        let backup_state = hosted.backup().clone();
+        let clock = self.clock.clone();
+        let max_bytes = hosted.max_backup_bytes();
+        let flushed = self.run_blocking(&self.flushes, Some(id), move |store| {
+            let _flush_guard = flush_guard;
+            let store = store.limited_to(max_bytes).keeping(&backup_state.gate.needed_generations(&space));
+            store.flush(id, &backup_state.backlog, &space, clock.now().as_millisecond())?;
+            let mut schedule = backup_state.schedule.lock();
+            schedule.flushed_to = destination;
+            schedule.timing.flushed_at = Some(started);
+            schedule.is_awaited = false;
+            Ok(())
+        });
+
+        let outcome = flushed.await;
+        // Even a failed flush may have left objects to prune.
+        self.next_prune_ms.lock().remove(&id);
+        if outcome.is_ok() {
+            self.closed_behind.lock().remove(&id);
+        }
+        outcome
     }
 
     /// Backs up every acknowledged write. Without a quorum it backs up the writes that this replica has,

@@ -205,6 +205,20 @@ async fn a_backup_in_another_shard_is_left_alone_and_misses_no_write() {
 }
 
 #[tokio::test]
+async fn a_stopping_leader_backs_up_what_it_has_committed_after_its_last_flush() {
+    let (backups, cluster, _directory) = start();
+    assert!(backups.flush_before_closing(&cluster).await.is_some());
+    let forwarded = cluster.write([put_op(&object_key(0), vec![1])]).await;
+    cluster.backup.close(Duration::ZERO).await;
+    cluster.group.close().await;
+
+    backups.flush_after_closing(&cluster).await;
+    let latest =
+        backups.read(&cluster.job(JobKind::Verification), cluster.id, None, RestorePoint::Latest).await;
+    assert_eq!(latest.unwrap().at.revision, forwarded);
+}
+
+#[tokio::test]
 async fn every_kind_of_job_is_charged_and_ends_with_its_cluster() {
     let (backups, cluster, _directory) = start();
     for (kind, charged_bytes) in [

@@ -20,6 +20,7 @@ use tokio::net::TcpListener;
 use crate::assignments::AssignmentStore;
 use crate::clients::accept;
 use crate::cloud::providers::{CloudProviders, ProviderConfig};
+use crate::cluster::hosted::HostedCluster;
 use crate::config::CellConfig;
 use crate::containment::notice;
 use crate::containment::watchdog::Watchdog;
@@ -241,12 +242,18 @@ impl Cell {
             let flushes =
                 clusters.iter().map(|hosted| self.shared.backups.flush_before_closing(hosted.as_ref()));
             futures::future::join_all(flushes).await;
-            stream::iter(clusters)
-                .for_each_concurrent(
-                    MAX_CONCURRENT_STOPS,
-                    |hosted| async move { hosted.stop(STOP_TIMEOUT).await },
-                )
-                .await;
+            let stop = async |hosted: &Arc<HostedCluster>| {
+                let was_leader = hosted.group().leader_term().is_some();
+                hosted.stop(STOP_TIMEOUT).await;
+                was_leader.then(|| hosted.clone())
+            };
+            let stops: Vec<_> = clusters.iter().map(stop).collect();
+            let led: Vec<_> = stream::iter(stops).buffer_unordered(MAX_CONCURRENT_STOPS).collect().await;
+            let flushes =
+                led.iter().flatten().map(|hosted| self.shared.backups.flush_after_closing(hosted.as_ref()));
+            futures::future::join_all(flushes).await;
+            drop((led, clusters));
+
             self.shared.backups.close_audit().await;
             self.shared.host.close().await;
         })
