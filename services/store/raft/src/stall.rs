@@ -36,7 +36,8 @@ pub(crate) async fn run(host: Weak<RaftHost>, stalled: watch::Sender<bool>, slow
     let mut was_overdue = false;
 
     loop {
-        base_ticks::tick(CHECK_INTERVAL).await;
+        // A tick can come at once, and an overdue writer must get a whole interval.
+        if was_overdue { tokio::time::sleep(CHECK_INTERVAL) } else { base_ticks::tick(CHECK_INTERVAL) }.await;
         let Some(host) = host.upgrade() else { return };
 
         // A busy log tests the disk with its own writes.
