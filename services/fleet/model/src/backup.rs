@@ -57,7 +57,7 @@ pub struct RestoreWindow {
     pub last: RestorePoint,
 }
 
-/// The contents of a cluster's backup. Changes from the last few seconds may not be listed yet, but can also
+/// The contents of a cluster's backup. The latest changes may not be listed yet, but can also
 /// be restored.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct RestorePoints {
