@@ -17,8 +17,6 @@ use parking_lot::Mutex;
 use store_raft::RaftHost;
 use tokio::time::Instant;
 
-use crate::peers::MAX_BATCH_CALLS;
-
 /// The collection whose writes are compressed.
 const LEASES: &str = "leases";
 
@@ -125,13 +123,13 @@ impl DecompressorPool {
 pub(crate) struct InvalidCallError;
 
 impl CallDecompressor {
-    /// Restores the cluster IDs and the messages of a frame's calls.
+    /// Restores the cluster IDs and the messages of a frame's calls, of which it may have `max_calls`.
     ///
     /// # Errors
     /// After an error, the dictionaries differ from the sender's, so the connection must be closed.
-    pub(crate) fn decompress(&self, frame: &mut PeerFrame) -> Result<(), InvalidCallError> {
+    pub(crate) fn decompress(&self, frame: &mut PeerFrame, max_calls: usize) -> Result<(), InvalidCallError> {
         // A call can expand a hundredfold.
-        if frame.calls.len() > MAX_BATCH_CALLS && frame.calls.iter().any(|call| call.cluster_number > 0) {
+        if frame.calls.len() > max_calls && frame.calls.iter().any(|call| call.cluster_number > 0) {
             return Err(InvalidCallError);
         }
 
@@ -192,7 +190,7 @@ mod tests {
             compressor.compress_where(&mut frame, now, |message| message[0] == b'L');
             let sent_bytes = frame.calls[0].cluster_id.len() + frame.calls[0].message.len();
 
-            decompressor.decompress(&mut frame).unwrap();
+            decompressor.decompress(&mut frame, 1).unwrap();
             let received = frame.calls.remove(0);
             assert_eq!((received.cluster_id, received.message), (original.cluster_id, original.message));
             sent_bytes < 50
@@ -210,7 +208,7 @@ mod tests {
     fn a_hostile_cell_cannot_exhaust_memory() {
         let numbered = |cluster_number| PeerCall { cluster_number, ..call(1, b"") };
         let accepts = |stream: &CallDecompressor, calls| {
-            stream.decompress(&mut PeerFrame { calls, ..PeerFrame::default() }).is_ok()
+            stream.decompress(&mut PeerFrame { calls, ..PeerFrame::default() }, 1).is_ok()
         };
         let pool = DecompressorPool::default();
         let cell = CellId::generate();
@@ -221,7 +219,7 @@ mod tests {
             ("an undefined number", vec![PeerCall { cluster_id: Bytes::new(), ..numbered(1) }]),
             ("a skipped number", vec![numbered(2)]),
             ("a long ID", vec![PeerCall { cluster_id: vec![1; 17].into(), ..numbered(1) }]),
-            ("too many calls", (1..=MAX_BATCH_CALLS as u32 + 1).map(numbered).collect()),
+            ("too many calls", vec![numbered(1), numbered(2)]),
             (
                 "a large message",
                 vec![PeerCall { message: bomb.into(), uncompressed_bytes: too_large, ..numbered(1) }],

@@ -112,7 +112,7 @@ impl Exchange {
         let mut checked_at = Instant::now();
         let decompressor = peers.decompressors.open(from);
         while let Some(mut frame) = inbox.next_frame().await {
-            if let Err(error) = decompressor.decompress(&mut frame) {
+            if let Err(error) = decompressor.decompress(&mut frame, MAX_BATCH_CALLS) {
                 let cell = peers.name_of(from);
                 tracing::warn!(%cell, error = %base_error::chain(&error), "failed to read a frame from a peer cell");
                 break;
