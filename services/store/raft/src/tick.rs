@@ -23,7 +23,7 @@ use crate::failure_detector::DetectorAction;
 use crate::member::{RETRY_PAUSE, Raft, RaftMember};
 use crate::transport::{PeerStatus, PeerTransport};
 
-/// The shortest time between two ticks.
+/// Interval between the ticks for groups that stay dirty.
 const TICK_INTERVAL: Duration = Duration::from_millis(50);
 /// Interval between ticks that visit all groups, for conditions that depend only on time: an old log, a
 /// stalled snapshot or a due comparison.
@@ -77,15 +77,19 @@ pub(crate) async fn run(
     let mut full_tick = pin!(base_ticks::tick(FULL_TICK_INTERVAL));
     let mut earliest = Instant::now();
     loop {
+        let dirty = async {
+            if Instant::now() < earliest {
+                tokio::time::sleep_until(earliest).await;
+            }
+            active_groups.became_dirty.notified().await;
+        };
+        // A failure is acted on at once. Otherwise one of the remaining cells could win all elections with a head start.
         let is_full = tokio::select! {
             biased;
             () = &mut full_tick => true,
-            () = active_groups.became_dirty.notified() => false,
             () = transport.status_changed() => false,
+            () = dirty => false,
         };
-        if Instant::now() < earliest {
-            tokio::time::sleep_until(earliest).await;
-        }
 
         let Some(host) = host.upgrade() else { return };
         let now = Instant::now();

@@ -17,6 +17,7 @@ use store_raft::{
     HostConfig, KeyFile, KeyProvider, PeerStatus, PeerTransport, RaftGroup, RaftHost, ResponseUrgency,
     TransportError,
 };
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 /// The duration of a disk operation or a message under a paused clock.
@@ -30,6 +31,8 @@ pub struct TestNetwork {
     cut: Mutex<HashSet<(CellId, CellId)>>,
     without_outbound: Mutex<HashSet<CellId>>,
     killed: Mutex<HashSet<u64>>,
+    /// Changes whenever a link or a process does.
+    changes: watch::Sender<()>,
     paused: Mutex<HashSet<CellId>>,
     /// The delay of messages to each cell.
     slow: Mutex<HashMap<CellId, Duration>>,
@@ -56,13 +59,16 @@ impl TestNetwork {
     pub fn cut_off(&self, cell: CellId, others: &[CellId]) {
         let pairs = others.iter().filter(|other| **other != cell);
         self.cut.lock().extend(pairs.flat_map(|other| [(cell, *other), (*other, cell)]));
+        self.changes.send_replace(());
     }
     pub fn cut_one_way(&self, from: CellId, to: CellId) {
         self.cut.lock().insert((from, to));
+        self.changes.send_replace(());
     }
     /// Breaks the connections that `cell` has opened. It still responds on those of the other cells.
     pub fn break_outbound(&self, cell: CellId) {
         self.without_outbound.lock().insert(cell);
+        self.changes.send_replace(());
     }
     /// Simulates a SIGSTOP that is not detected yet: the cell counts as up, and its messages neither arrive
     /// nor fail.
@@ -73,6 +79,7 @@ impl TestNetwork {
         self.paused.lock().clear();
         self.cut.lock().clear();
         self.without_outbound.lock().clear();
+        self.changes.send_replace(());
         self.slow.lock().clear();
         self.duplicate_every.store(0, Ordering::Relaxed);
         self.lose_every.store(0, Ordering::Relaxed);
@@ -87,6 +94,10 @@ impl TestNetwork {
     /// Returns the number of requests that were sent so far.
     pub fn sent(&self) -> u64 {
         self.sent.load(Ordering::Relaxed)
+    }
+    fn stalled_cells(&self) -> HashSet<CellId> {
+        let hosts = self.hosts.lock();
+        hosts.iter().filter(|(_, (host, _))| host.stalled_for().is_some()).map(|(cell, _)| *cell).collect()
     }
     fn cannot_call(&self, from: CellId, to: CellId) -> bool {
         self.is_cut(from, to) || self.without_outbound.lock().contains(&from)
@@ -103,6 +114,8 @@ struct TestTransport {
     boot: u64,
     net: Arc<TestNetwork>,
     is_simulated: bool,
+    /// The changes of the network and the stalled cells that `status_changed` has reported.
+    reported: tokio::sync::Mutex<(watch::Receiver<()>, HashSet<CellId>)>,
 }
 
 impl TestTransport {
@@ -182,8 +195,16 @@ impl PeerTransport for TestTransport {
     }
 
     fn status_changed(&self) -> BoxFuture<'_, ()> {
-        // Tests change the network in many ways, so any moment counts as a change.
-        tokio::time::sleep(Duration::from_millis(50)).boxed()
+        Box::pin(async move {
+            let (changes, reported_stalls) = &mut *self.reported.lock().await;
+            // Like real cells, these learn of a stalled disk with their next heartbeat.
+            while tokio::time::timeout(Duration::from_millis(50), changes.changed()).await.is_err() {
+                let stalls = self.net.stalled_cells();
+                if std::mem::replace(reported_stalls, stalls.clone()) != stalls {
+                    return;
+                }
+            }
+        })
     }
 
     fn peer_status(&self, cell: CellId) -> PeerStatus {
@@ -308,6 +329,7 @@ impl TestCells {
             boot: self.boots,
             net: self.net.clone(),
             is_simulated: self.is_simulated,
+            reported: (self.net.changes.subscribe(), HashSet::new()).into(),
         }));
 
         let (log, checkpoints) = &self.disks[index];
@@ -324,6 +346,7 @@ impl TestCells {
         let host = host.expect("open");
 
         self.net.hosts.lock().insert(self.ids[index], (host.clone(), self.boots));
+        self.net.changes.send_replace(());
         // A group with peers responds and campaigns only once it is open.
         if host.tenants().contains(&self.tenant) {
             host.open_group(self.tenant).await.expect("the group opens");
@@ -337,6 +360,7 @@ impl TestCells {
         if let Some((_, boot)) = &removed {
             self.net.killed.lock().insert(*boot);
         }
+        self.net.changes.send_replace(());
         let (log, checkpoints) = &self.disks[index];
         let after = (log.crash(crash), checkpoints.crash(crash));
         self.disks[index] = after;
@@ -350,6 +374,7 @@ impl TestCells {
         let host = self.host(index);
         host.close().await;
         self.net.hosts.lock().remove(&self.ids[index]);
+        self.net.changes.send_replace(());
     }
 
     pub fn host(&self, index: usize) -> Arc<RaftHost> {
