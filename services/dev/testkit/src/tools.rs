@@ -9,11 +9,12 @@ pub fn tool(tool: &str, program: &str) -> Result<PathBuf> {
     tool_path(&format!("{tool}/bin/{program}"))
 }
 
-/// Returns an existing path below `target/tools`, located relative to the test binary in `target/debug/deps`.
+/// Returns an existing path below `target/tools`, located relative to this program: a test in `target/debug/deps`, or
+/// a benchmark in `target/release`.
 pub fn tool_path(relative: &str) -> Result<PathBuf> {
-    let test = std::env::current_exe().context("failed to get the path of the test binary")?;
-    let target =
-        test.ancestors().nth(3).ok_or_else(|| anyhow!("no target directory above {}", test.display()))?;
+    let program = std::env::current_exe().context("failed to get the path of this program")?;
+    let target = program.ancestors().filter(|path| !path.ends_with("deps")).nth(2);
+    let target = target.ok_or_else(|| anyhow!("no target directory above {}", program.display()))?;
     let path = target.join("tools").join(relative);
     if !path.exists() {
         bail!("{} is missing; `cargo xtask packages` installs it", path.display());
