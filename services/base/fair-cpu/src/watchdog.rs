@@ -270,6 +270,7 @@ mod tests {
         };
         assert!(timed_wait() >= IDLE_INTERVAL);
 
+        #[expect(clippy::disallowed_methods, reason = "the watchdog has a thread of its own")]
         let watchdog = std::thread::spawn(timed_wait);
         while IDLE_WATCHDOGS.load(Ordering::Relaxed) == 0 && !watchdog.is_finished() {
             std::thread::yield_now();
