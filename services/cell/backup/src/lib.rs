@@ -498,7 +498,7 @@ impl BackupService {
     /// Returns the size of a cluster's backup and audit log, or `None` if they cannot be read.
     pub fn size_bytes(&self, id: ClusterId) -> BoxFuture<'_, Option<u64>> {
         Box::pin(async move {
-            let measure = move |store: &BackupStore| Ok(store.size_bytes(id)? + store.audit_bytes(id)?);
+            let measure = move |store: &BackupStore| store.size_bytes(id);
             self.run_blocking(&self.flushes, Some(id), measure).await.ok()
         })
     }

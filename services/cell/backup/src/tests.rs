@@ -7,7 +7,7 @@ use base_clock::SystemClock;
 use base_fair_cpu::{TenantShare, pace};
 use base_memory::AccountingAllocator;
 use base_net::pki::Ca;
-use fleet_model::fleet::{FleetRole, FleetSettings};
+use fleet_model::fleet::{BackupSettings, FleetRole, FleetSettings};
 use store_mvcc::{KeySpace, KeySpaceLimits, StorageQuota, StoreKey, WriteCommand, WriteOp};
 use store_raft::{FixedKey, RaftGroup};
 use tenant_apiserver::ControlPlane;
@@ -123,6 +123,10 @@ fn object_key(number: usize) -> StoreKey {
 }
 
 fn start() -> (Arc<BackupService>, TestCluster, tempfile::TempDir) {
+    start_with(FleetSettings::default())
+}
+
+fn start_with(settings: FleetSettings) -> (Arc<BackupService>, TestCluster, tempfile::TempDir) {
     base_net::tls::install_crypto_provider();
     let group = RaftGroup::in_memory_with(KeySpace::new(KeySpaceLimits::DEFAULT));
     let cluster = TestCluster::open(ClusterId::generate(), group, TenantShare::new());
@@ -137,7 +141,7 @@ fn start() -> (Arc<BackupService>, TestCluster, tempfile::TempDir) {
     let backups = BackupService::new(BackupOptions {
         cell: CellId::generate(),
         data_dir: directory.path().to_owned(),
-        link: FleetLink::fixed(identity.unwrap(), FleetSettings::default()),
+        link: FleetLink::fixed(identity.unwrap(), settings),
         clock: SystemClock::shared(),
         shares: Box::new(move |cluster| (cluster == id).then(|| share.clone())),
         peers: Arc::new(NoPeers),
@@ -216,6 +220,40 @@ async fn a_stopping_leader_backs_up_what_it_has_committed_after_its_last_flush()
     let latest =
         backups.read(&cluster.job(JobKind::Verification), cluster.id, None, RestorePoint::Latest).await;
     assert_eq!(latest.unwrap().at.revision, forwarded);
+}
+
+#[tokio::test]
+async fn the_metered_size_counts_an_audit_event_once() {
+    let (backups, cluster, _directory) = start();
+    backups.flush(&cluster).await.unwrap();
+    let before = backups.size_bytes(cluster.id).await.unwrap();
+
+    let append = move |store: &BackupStore| {
+        let source = store_backup::audit_source("people", "ann", "ann", false);
+        let lines = format!("{source}\t{{\"annotations\":{{\"a\":\"{}\"}}}}\n", "x".repeat(10_000));
+        let batch =
+            store_backup::AuditBatch { lines: &lines, dropped: &Default::default(), writer: 1, epoch: 1 };
+        store.append_audit(cluster.id, &Default::default(), batch, 1)
+    };
+    backups.run_job(&cluster.job(JobKind::Verification), append).await.unwrap();
+    let added = backups.size_bytes(cluster.id).await.unwrap() - before;
+    assert!((10_000..11_000).contains(&added), "{added}");
+}
+
+#[tokio::test]
+async fn the_flush_interval_follows_the_settings_up_to_its_limit() {
+    for (flush_interval_seconds, expected) in [(None, 30), (Some(0), 0), (Some(90), 90), (Some(3600), 180)] {
+        let backup = BackupSettings {
+            url: "s3://bucket".to_owned(),
+            options: Default::default(),
+            retention_seconds: 3600,
+            max_bytes_per_cluster: None,
+            flush_interval_seconds,
+            relay_dedicated_cells: false,
+        };
+        let (backups, ..) = start_with(FleetSettings { backup: Some(backup), ..FleetSettings::default() });
+        assert_eq!(backups.flush_interval().as_secs(), expected);
+    }
 }
 
 #[tokio::test]

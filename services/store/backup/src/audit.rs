@@ -151,6 +151,11 @@ impl AuditReader<'_> {
     }
 }
 
+/// Returns the size of the log before compression.
+pub(crate) fn size_bytes(store: &EncryptedStore<'_>) -> Result<u64, BackupError> {
+    Ok(read(store, HEAD_OBJECT)?.1.map_or(0, |head| head.bytes()))
+}
+
 impl BackupStore {
     /// Appends `batch` durably, and deletes expired segments.
     ///
@@ -237,12 +242,6 @@ impl BackupStore {
         let Some((store, _)) = self.open_with(tenant, &cache.key)? else { return Ok(None) };
         let (_, head) = read_head(&store, now_ms)?;
         Ok(Some(AuditReader { store, head, bundle: RefCell::default() }))
-    }
-
-    /// Returns the size of the log before compression.
-    pub fn audit_bytes(&self, tenant: ClusterId) -> Result<u64, BackupError> {
-        let Some((store, _)) = self.open(tenant)? else { return Ok(0) };
-        Ok(read(&store, HEAD_OBJECT)?.1.map_or(0, |head| head.bytes()))
     }
 
     /// Replaces the head, which was read as `stored`, and returns the new one, also as it is stored.
@@ -665,7 +664,7 @@ mod tests {
             assert_eq!(remaining, [1, 0, 1]);
             let (losses, until_ms) = reader.evicted();
             assert!(until_ms == 1 && losses.to_string().contains("(from shop)"), "{losses}");
-            assert!(log.backups.audit_bytes(log.tenant).unwrap() <= MAX_BYTES as u64);
+            assert!(size_bytes(&log.reader().store).unwrap() <= MAX_BYTES as u64);
 
             let objects =
                 || std::fs::read_dir(log.dir.path().join(log.tenant.to_string())).unwrap().flatten();
@@ -675,7 +674,7 @@ mod tests {
             let prune = |now_ms| log.backups.prune_audit(log.tenant, now_ms).unwrap();
             assert_eq!(prune(AUDIT_RETENTION_MS), Some(AUDIT_RETENTION_MS + 1));
             assert_eq!(prune(AUDIT_RETENTION_MS + 1), None);
-            assert_eq!((log.backups.audit_bytes(log.tenant).unwrap(), bundles()), (0, 0));
+            assert_eq!((size_bytes(&log.reader().store).unwrap(), bundles()), (0, 0));
         }
     }
 }

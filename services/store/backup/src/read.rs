@@ -81,10 +81,10 @@ impl BackupStore {
     /// # Errors
     /// Fails if the manifest, its key or the object store is unavailable.
     pub fn size_bytes(&self, tenant: ClusterId) -> Result<u64, BackupError> {
-        let generations = self.open(tenant)?.map(|(_, manifest)| manifest.generations).unwrap_or_default();
-        let bytes: u64 =
-            generations.iter().map(|generation| generation.snapshot_bytes + generation.log_bytes).sum();
-        Ok(bytes + self.audit_bytes(tenant)?)
+        let Some((store, manifest)) = self.open(tenant)? else { return Ok(0) };
+        let generations = manifest.generations.iter();
+        let bytes: u64 = generations.map(|generation| generation.snapshot_bytes + generation.log_bytes).sum();
+        Ok(bytes + crate::audit::size_bytes(&store)?)
     }
 
     /// Rebuilds the state at `point` from a snapshot and the log after it. A time after the last backed-up
