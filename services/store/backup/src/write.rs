@@ -19,8 +19,9 @@ use crate::{BackupBacklog, BackupError, BackupStore, RetentionPolicy, TimedRevis
 /// Approximate size of the records in one object. It is limited because an object is encrypted and decrypted
 /// in one piece.
 const TARGET_OBJECT_BYTES: usize = 4 << 20;
-/// Maximum size of the records stored in the manifest. It is small because every flush writes them again.
-const MAX_TAIL_BYTES: usize = 32 << 10;
+/// Maximum size of the records stored in the manifest. Every flush writes them again, but a segment costs a request. It
+/// holds a minute of a cluster that changes two small objects a second.
+const MAX_TAIL_BYTES: usize = 128 << 10;
 /// A new snapshot is due when the log exceeds both this size and twice the size of the last snapshot. That
 /// bounds the log that a read replays, and keeps the cost of snapshots proportional to the write volume.
 const SNAPSHOT_AFTER_LOG_BYTES: u64 = 32 << 20;

@@ -116,7 +116,7 @@ impl TestFixture {
     /// Returns a fixture whose backup has a snapshot, two segments and a tail.
     fn filled(backend: &Backend) -> TestFixture {
         let mut fixture = TestFixture::new(backend, FOREVER);
-        for length in [1, 5_000, 5_000, 1] {
+        for length in [1, 15_000, 15_000, 1] {
             fixture.put("a", &"confidential".repeat(length));
             fixture.flush().unwrap();
         }
@@ -252,7 +252,7 @@ fn restores_every_revision_and_time_despite_writer_changes_and_failures(backend:
         fixture.put("first", "");
         for step in 0..150 {
             let collection = ["things", "others", "heartbeats"][random.random_range(0..3)];
-            let body = format!("{step:4}").repeat(random.random_range(0..2_000));
+            let body = format!("{step:4}").repeat(random.random_range(0..8_000));
             let key = StoreKey::new(collection, random.random_range(0..5).to_string());
             fixture.write(key, random.random_bool(0.7).then_some(&body));
             history.push((fixture.space.revision(), fixture.now_ms, fixture.current_state()));
@@ -641,7 +641,7 @@ fn a_flush_notices_that_its_manifest_was_replaced_or_deleted(backend: &Backend) 
     let tenant = fixture.tenant;
     let older_manifest = bucket.get(tenant, "manifest").unwrap().unwrap();
 
-    for (case, body) in [("small", "x".to_owned()), ("with a segment", "x".repeat(50_000))] {
+    for (case, body) in [("small", "x".to_owned()), ("with a segment", "x".repeat(200_000))] {
         let mut assert_continues = |change: &dyn Fn(&TestFixture)| {
             fixture.put("before", case);
             change(&fixture);
