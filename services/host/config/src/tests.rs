@@ -104,6 +104,11 @@ fn mistakes_are_explained() {
         ),
         (
             Manager,
+            "clusters: {domain: a.example}\nbackup: {url: 's3://b', flushInterval: 181s}",
+            "backup.flushInterval must be at most 3m",
+        ),
+        (
+            Manager,
             "clusters: {domain: a.example}\nbackup: {url: 's3://b', options: {aws_secret_access_key: hunter2}}",
             "backup.credentialsFile",
         ),
