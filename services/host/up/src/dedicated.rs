@@ -19,8 +19,10 @@ use super::members::{LocalCell, MemberLauncher};
 use super::progress;
 use crate::UpArgs;
 
-/// Interval between checks for waiting replicas. A quarantined cluster is not served until its cell runs.
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Minimum interval between checks for waiting replicas. A quarantined cluster is not served until its cell runs.
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Interval while no cluster changes. A replica can also begin to wait because of a plan or a lost cell.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Time for the manager to place replicas on cells that have just started. Until then they still count as waiting.
 const PLACEMENT_DELAY: Duration = Duration::from_secs(1);
@@ -73,6 +75,7 @@ impl DedicatedCells {
     }
 
     async fn start_on_demand(self: Arc<Self>, mut numbers: Vec<u8>) {
+        let mut cluster_changes = self.local.manager.cluster_changes();
         while numbers.len() < usize::from(self.options.max_dedicated_cells) {
             // The manager reports an unreachable database itself.
             let hosts = self.local.manager.hosts_needing_dedicated_cells().await.unwrap_or_default();
@@ -82,7 +85,10 @@ impl DedicatedCells {
                 self.clone().start_all(added).await;
                 tokio::time::sleep(PLACEMENT_DELAY).await;
             }
-            base_ticks::tick(POLL_INTERVAL).await;
+            tokio::select! {
+                () = base_ticks::tick(POLL_INTERVAL) => {}
+                Ok(()) = cluster_changes.changed() => base_ticks::tick(MIN_POLL_INTERVAL).await,
+            }
         }
     }
 

@@ -196,6 +196,11 @@ impl Manager {
         })
     }
 
+    /// Returns a counter that increases after any manager has changed a cluster.
+    pub fn cluster_changes(&self) -> tokio::sync::watch::Receiver<u64> {
+        self.state.feed.subscribe(manager_core::changefeed::Topic::Clusters)
+    }
+
     /// Creates an API token without a caller, to bootstrap access to a new fleet.
     pub fn create_token<'a>(
         &'a self,
