@@ -12,7 +12,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 
-use crate::command::{cargo, find_program, output, run};
+use crate::command::{cargo_build, find_program, output, run};
 use crate::tools;
 
 /// The program that is optimized.
@@ -46,7 +46,7 @@ const NO_VALUE_PROFILING: &str = "-Cllvm-args=-disable-vp";
 pub fn build(target: &Path) -> Result<PathBuf> {
     let toolchain = Toolchain::of(&output(Command::new("rustc").arg("-vV"))?)?;
     let profdata = toolchain.find_profdata(target)?;
-    run(cargo().args(["build", "--locked", "--package", "dev-bench"]))?;
+    run(cargo_build().args(["--locked", "--workspace", "--bin", "dev-bench"]))?;
 
     let instrumented = toolchain.compile(target, &INSTRUMENT_FLAGS)?;
     let directory = profile_directory(&target.join("pgo"), &instrumented)?;
@@ -102,17 +102,8 @@ impl Toolchain {
         let flags: Vec<&str> = own_flags.split_whitespace().chain(flags.iter().copied()).collect();
 
         // With `--target`, the flags do not apply to build scripts and macros.
-        let mut compile = cargo();
-        compile.args([
-            "build",
-            "--locked",
-            "--profile",
-            "dist",
-            "--package",
-            PACKAGE,
-            "--target",
-            &self.host,
-        ]);
+        let mut compile = cargo_build();
+        compile.args(["--locked", "--profile", "dist", "--package", PACKAGE, "--target", &self.host]);
         run(crate::with_commit(compile.env("CARGO_ENCODED_RUSTFLAGS", flags.join("\x1f"))))?;
         Ok(target.join(&self.host).join("dist").join(PACKAGE))
     }
