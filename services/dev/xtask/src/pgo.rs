@@ -42,6 +42,9 @@ const INSTRUMENT_FLAGS: [&str; 3] =
     ["-Cprofile-generate", "-Cllvm-args=-runtime-counter-relocation", NO_VALUE_PROFILING];
 const NO_VALUE_PROFILING: &str = "-Cllvm-args=-disable-vp";
 
+/// No code runs this often in the minutes of a benchmark.
+const MAX_COUNT: u64 = 1 << 36;
+
 /// Returns the path of the optimized program.
 pub fn build(target: &Path) -> Result<PathBuf> {
     let toolchain = Toolchain::of(&output(Command::new("rustc").arg("-vV"))?)?;
@@ -55,7 +58,10 @@ pub fn build(target: &Path) -> Result<PathBuf> {
         let mut training = Command::new(&bench);
         training.arg("--binary").arg(&instrumented).args(arguments.split(' '));
         run(training.env("LLVM_PROFILE_FILE", raw.join(PROFILE_FILE)).env("RUST_LIB_BACKTRACE", "0"))?;
-        run(Command::new(&profdata).args(["merge", "--output"]).arg(profile).arg(raw))
+
+        // llvm-profdata would refuse a profile with impossible counts.
+        let text = output(Command::new(&profdata).args(["merge", "--text", "--failure-mode=warn"]).arg(raw))?;
+        Ok(fs::write(profile, without_impossible_counts(&text)?)?)
     })?;
 
     // A newer file would make Cargo compile everything again.
@@ -109,6 +115,25 @@ impl Toolchain {
     }
 }
 
+/// Sets the counts above [`MAX_COUNT`] in a text profile to 0, and fails if no other count is left.
+///
+/// LLVM counts a `select` by adding its condition, which is uninitialized memory if the result is not used. One such
+/// count would make all other code look cold.
+fn without_impossible_counts(profile: &str) -> Result<String> {
+    let mut repaired = String::new();
+    let mut is_count = false;
+    let mut has_run = false;
+    for line in profile.lines() {
+        let count = line.parse::<u64>().ok().filter(|_| is_count);
+        is_count = count.is_some() || line == "# Counter Values:";
+        has_run |= count.is_some_and(|count| (1..=MAX_COUNT).contains(&count));
+        repaired.push_str(if count > Some(MAX_COUNT) { "0" } else { line });
+        repaired.push('\n');
+    }
+    ensure!(has_run, "the instrumented program has recorded no counts");
+    Ok(repaired)
+}
+
 /// Returns the directory for the profiles of `program`, and deletes those of other programs.
 fn profile_directory(parent: &Path, program: &Path) -> Result<PathBuf> {
     let checksum = output(Command::new("sha256sum").arg(program))?;
@@ -152,6 +177,18 @@ fn run_unfinished(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_impossible_counts_are_removed() {
+        let function = |counts: &str| {
+            format!(
+                "f\n# Func Hash:\n904719007365355753\n# Num Counters:\n2\n# Counter Values:\n{counts}\n\n"
+            )
+        };
+        let damaged = function("17996710939569438054\n5817").repeat(2);
+        assert_eq!(without_impossible_counts(&damaged).unwrap(), function("0\n5817").repeat(2));
+        assert!(without_impossible_counts(&function("0\n0")).is_err());
+    }
 
     #[test]
     fn a_training_resumes_only_for_the_same_program() {
