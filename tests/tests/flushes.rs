@@ -36,14 +36,21 @@ async fn audit_events_outlast_the_process_while_the_store_is_away() -> Result<()
         WAIT.until_true("the event is on the disk", async || Ok(!demo.spooled_bytes().is_empty())).await?;
         ensure!(!String::from_utf8_lossy(&demo.spooled_bytes()).contains(name), "the event is not encrypted");
 
+        if is_crash {
+            let with_old_key = demo.spooled_bytes();
+            demo.fleet.cli("fleet cluster rotate-key demo")?;
+            PROMPT
+                .until_true("the event is encrypted again", async || {
+                    Ok(!demo.spooled_bytes().starts_with(&with_old_key))
+                })
+                .await?;
+        }
+
         if is_crash { demo.fleet.kill() } else { demo.fleet.stop() }?;
         fs::rename(&away, &store)?;
         demo.fleet.restart()?;
 
-        let path = format!("/api/v1/organizations/demo/clusters/demo/audit-events?name={name}");
-        let search = async || Ok(demo.fleet.client()?.get::<Value>(&path).await?);
-        let log = WAIT.until("the event is stored", search, |log| log["items"][0].is_object()).await?;
-        ensure!(log["items"][1].is_null(), "the event was stored twice: {log}");
+        demo.wait_for_one_event(name).await?;
     }
 
     // A read leaves the backup current, so only its event is a reason to open the cluster again.
@@ -73,10 +80,7 @@ async fn only_a_healthy_cluster_in_three_zones_spaces_its_flushes() -> Result<()
 
     // A change that waits is in the history, with the user whose event another replica has queued.
     demo.write_until_a_change_waits().await?;
-    let follower = demo.follower()?;
-    let by_follower =
-        Kubeconfig { address: demo.fleet.cell_files(follower).address("api")?, ..demo.fleet.kubeconfig()? };
-    ApiClient::new(&by_follower)?.create(CONFIG_MAPS, &json!({"metadata": {"name": "lost"}})).await?;
+    demo.create_through(demo.follower()?, "lost").await?;
     let changes = demo.json("history list cm/lost --cluster demo -n default")?;
     ensure!(changes["items"][0]["user"].is_string(), "{changes}");
 
@@ -124,6 +128,44 @@ async fn only_a_healthy_cluster_in_three_zones_spaces_its_flushes() -> Result<()
     Ok(())
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; run `cargo xtask test --system`"]
+async fn audit_events_outlast_their_replica_and_a_disk_that_refuses_them() -> Result<()> {
+    let extra_args = vec!["--zones=3".to_owned()];
+    let demo = DemoCluster::start(FleetOptions { cells: 3, extra_args, ..FleetOptions::default() }).await?;
+    demo.write_until_a_change_waits().await?;
+
+    // After a search, the next events would wait for the whole interval. A file cannot replace a directory.
+    let follower = demo.follower()?;
+    for cell in 1..=demo.cells {
+        demo.create_through(cell, &format!("first-{cell}")).await?;
+        demo.wait_for_one_event(&format!("first-{cell}")).await?;
+    }
+    let spool = demo.cell_dir(follower).join("audit-spool").join(&demo.id);
+    WAIT.until_ok("the file is gone", async || Ok(fs::create_dir(&spool)?)).await?;
+    let store = demo.fleet.data().join("backups");
+    let read_head = || fs::read(store.join(&demo.id).join("audit.head"));
+    let earlier_head = read_head()?;
+    demo.create_through(follower, "only-in-memory").await?;
+    PROMPT.until_true("the event is stored", async || Ok(read_head()? != earlier_head)).await?;
+    fs::remove_dir(&spool)?;
+
+    let away = store.with_extension("away");
+    fs::rename(&store, &away)?;
+    for cell in 1..=demo.cells {
+        demo.create_through(cell, &format!("through-{cell}")).await?;
+    }
+    demo.fleet.cli("cluster update demo --replicas 1 --yes")?;
+    let has_spool = |cell: &u8| demo.cell_dir(*cell).join("audit-spool").join(&demo.id).exists();
+    WAIT.until_true("two replicas are removed", async || Ok((1..=demo.cells).filter(has_spool).count() <= 1))
+        .await?;
+    fs::rename(&away, &store)?;
+    for cell in 1..=demo.cells {
+        demo.wait_for_one_event(&format!("through-{cell}")).await?;
+    }
+    Ok(())
+}
+
 struct DemoCluster {
     fleet: TestFleet,
     api: ApiClient,
@@ -145,6 +187,22 @@ impl DemoCluster {
         revision(
             &self.api.create(CONFIG_MAPS, &json!({"metadata": {"generateName": "c", "name": name}})).await?,
         )
+    }
+
+    /// Creates a ConfigMap through the replica on the cell `number`, which then queues the audit event.
+    async fn create_through(&self, number: u8, name: &str) -> Result<()> {
+        let address = self.fleet.cell_files(number).address("api")?;
+        let api = ApiClient::new(&Kubeconfig { address, ..self.fleet.kubeconfig()? })?;
+        api.create(CONFIG_MAPS, &json!({"metadata": {"name": name}})).await.map(drop)
+    }
+
+    /// Waits until the audit log has an event for the object `name`, and fails if it has two.
+    async fn wait_for_one_event(&self, name: &str) -> Result<()> {
+        let path = format!("/api/v1/organizations/demo/clusters/demo/audit-events?name={name}");
+        let search = async || Ok(self.fleet.client()?.get::<Value>(&path).await?);
+        let log = WAIT.until("the event is stored", search, |log| log["items"][0].is_object()).await?;
+        ensure!(log["items"][1].is_null(), "the event was stored twice: {log}");
+        Ok(())
     }
 
     /// Returns the revision of a change that is made right after a flush, and that a prompt flush would have backed up.

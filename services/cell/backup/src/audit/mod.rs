@@ -64,6 +64,8 @@ const ANONYMOUS_WINDOW: Duration = Duration::from_secs(60);
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time for which the empty queue of a closed cluster is kept, so that the manager sees its last version.
 const QUEUE_RETENTION: Duration = Duration::from_secs(600);
+/// Time for which the events of a removed replica wait for the store. This cell may never be able to write to it again.
+const REMOVED_QUEUE_RETENTION: Duration = Duration::from_secs(3600);
 /// Threads for appends. They are separate from those of backups, which are more urgent.
 const MAX_CONCURRENT_APPENDS: usize = 16;
 /// Each request to another cell takes one of the 32 connections that it accepts from this one.
@@ -132,6 +134,8 @@ struct QueueState {
     spooled_bytes: Option<usize>,
     is_spool_requested: bool,
     spool_failed_at: Option<Instant>,
+    /// The time at which the events are given up. It is set when their replica leaves this cell.
+    expires_at: Option<Instant>,
     /// A random number that changes with every append.
     version: u64,
     anonymous_window: Option<(Instant, usize)>,
@@ -142,6 +146,19 @@ struct QueueState {
 impl QueueState {
     fn is_empty(&self) -> bool {
         self.lines.is_empty() && self.dropped.is_empty() && self.flushing_dropped.is_empty()
+    }
+
+    /// Returns true if new events are written to the disk.
+    fn can_spool(&self, now: Instant) -> bool {
+        self.data_key.is_some() && self.spool_failed_at.is_none_or(|at| now >= at + SPOOL_RETRY_DELAY)
+    }
+
+    /// Returns true if the queue must be kept although no open cluster uses it.
+    fn is_needed(&self, now: Instant) -> bool {
+        match self.expires_at {
+            Some(expires_at) => !self.is_empty() && now < expires_at,
+            None => !self.is_empty() || self.timing.flushed_at.is_some_and(|at| now < at + QUEUE_RETENTION),
+        }
     }
 
     /// Adds an event. Returns false, and counts the event as dropped, if its sender has used up its share.
@@ -209,11 +226,12 @@ impl QueueState {
 }
 
 impl AuditQueue {
-    /// Sets the key of the queue's file. The events that an earlier process has left in it are then queued again.
+    /// Sets the key of the queue's file, and writes the file again. The events that an earlier process has left in it
+    /// are then queued again.
     pub fn set_data_key(&self, key: Option<DataKey>) {
         let mut state = self.state.lock();
         state.data_key = key;
-        // A rebuilt replica has another key.
+        state.expires_at = None;
         state.spooled_bytes = None;
         if !state.lines.is_empty()
             || self.shared.upgrade().is_some_and(|shared| shared.spool.has_unread(self.id))
@@ -242,8 +260,7 @@ impl AuditQueue {
         let mut state = self.state.lock();
         state.is_spool_requested = false;
         state.add_recovered(&recovered.unwrap_or_default(), now);
-        let is_paused = state.spool_failed_at.is_some_and(|at| now < at + SPOOL_RETRY_DELAY);
-        if is_paused && !state.lines.is_empty() {
+        if !state.can_spool(now) && !state.lines.is_empty() {
             return;
         }
         let Some(update) = state.take_spool_update() else { return };
@@ -413,7 +430,7 @@ impl BackupService {
             match self.run_blocking(&self.audit.appends, Some(id), append).await {
                 // A fleet without backups has no audit logs.
                 Ok(()) | Err(RestoreError::Disabled) => {}
-                Err(RestoreError::Backup(BackupError::Conflict)) if conflicts < MAX_FLUSH_ATTEMPTS => {
+                Err(error) if is_conflict(&error) && conflicts < MAX_FLUSH_ATTEMPTS => {
                     conflicts += 1;
                     let delay = POLL_INTERVAL.mul_f64(rand::random::<f64>());
                     tokio::time::sleep(delay).await;
@@ -436,15 +453,24 @@ impl BackupService {
         }
     }
 
-    /// Flushes and forgets the queue of a replica that has left this cell.
+    /// Flushes and forgets the queue of a replica that has left this cell. If the store fails, the events stay in memory
+    /// for later flushes.
     pub fn remove_audit_queue(&self, id: ClusterId) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            let queue = self.audit.queues.lock().remove(&id);
+            let queue = self.audit.existing_queue(id);
             if let Some(queue) = &queue {
-                if !matches!(timeout(FLUSH_TIMEOUT, self.flush_audit(id, queue)).await, Ok(Ok(()))) {
-                    tracing::info!(cluster = %id, "failed to store the last audit events of a removed replica");
+                let outcome = timeout(FLUSH_TIMEOUT, self.flush_audit(id, queue)).await;
+                let mut state = queue.state.lock();
+                state.data_key = None;
+                state.expires_at = Some(Instant::now() + REMOVED_QUEUE_RETENTION);
+
+                // A cluster that is deleted before its first backup never gets a log.
+                let has_no_log = |error| is_conflict(&error) && state.timing.flushed_at.is_none();
+                let is_done = outcome.is_ok_and(|flushed| flushed.err().is_none_or(has_no_log));
+                drop(state);
+                if is_done {
+                    self.audit.queues.lock().remove(&id);
                 }
-                queue.state.lock().data_key = None;
             }
 
             // A file that remains loses its key with the replica, and the next start deletes it.
@@ -501,25 +527,30 @@ pub(crate) fn start_due_flushes(
     let now = round.now;
     let mut total_bytes = 0;
     let mut pending = Vec::new();
-    audit.queues.lock().retain(|_, queue| {
+    audit.queues.lock().retain(|id, queue| {
         let state = queue.state.lock();
+        if Arc::strong_count(queue) == 1 && !state.is_needed(now) {
+            if !state.is_empty() {
+                tracing::warn!(cluster = %id, "failed to store the last audit events of a removed replica");
+            }
+            return false;
+        }
+
         total_bytes += state.lines.len();
         if !state.is_busy && state.timing.pending_since.is_some() {
-            pending.push((queue.clone(), state.timing, state.is_failing, state.lines.len()));
+            let is_urgent = !state.is_failing && state.lines.len() >= FLUSH_THRESHOLD_BYTES;
+            pending.push((queue.clone(), state.timing, is_urgent, state.can_spool(now)));
         }
-        Arc::strong_count(queue) > 1
-            || !state.is_empty()
-            || state.timing.flushed_at.is_some_and(|at| now < at + QUEUE_RETENTION)
+        true
     });
     let is_memory_short = total_bytes > MAX_CELL_QUEUE_BYTES;
     audit.shared.is_memory_short.store(is_memory_short, Relaxed);
 
     // Waiting must never cause events to be dropped.
     let has_room = total_bytes < MAX_CELL_QUEUE_BYTES / 2;
-    for (queue, timing, is_failing, bytes) in pending {
-        let may_wait =
-            || has_room && cell.cluster(queue.id).is_some_and(|hosted| round.is_redundant(&*hosted));
-        let is_urgent = !is_failing && bytes >= FLUSH_THRESHOLD_BYTES;
+    for (queue, timing, is_urgent, can_spool) in pending {
+        let is_redundant = || cell.cluster(queue.id).is_some_and(|hosted| round.is_redundant(&*hosted));
+        let may_wait = || has_room && can_spool && is_redundant();
         if is_urgent || timing.is_due(now, FLUSH_DELAY, round.interval, may_wait) {
             let mut state = queue.state.lock();
             (state.is_busy, state.timing.pending_since) = (true, None);
@@ -532,7 +563,7 @@ async fn flush_due(backups: Arc<BackupService>, id: ClusterId, queue: Arc<AuditQ
     let outcome = backups.flush_audit(id, &queue).await;
     let mut state = queue.state.lock();
     // A conflict is normal until a new cluster has its first backup.
-    let failure = outcome.err().filter(|error| !matches!(error, RestoreError::Backup(BackupError::Conflict)));
+    let failure = outcome.err().filter(|error| !is_conflict(error));
     if let Some(error) = failure.as_ref().filter(|_| !state.is_failing) {
         tracing::warn!(cluster = %id, error = %base_error::chain(error), "failed to store audit events; retrying");
     }
@@ -542,6 +573,10 @@ async fn flush_due(backups: Arc<BackupService>, id: ClusterId, queue: Arc<AuditQ
     } else if !state.dropped.is_empty() {
         state.timing.pending_since.get_or_insert_with(Instant::now);
     }
+}
+
+fn is_conflict(error: &RestoreError) -> bool {
+    matches!(error, RestoreError::Backup(BackupError::Conflict))
 }
 
 #[cfg(test)]
@@ -570,6 +605,18 @@ mod tests {
             state.remove_stored(state.lines.len());
             assert!(state.push(&large.repeat(20), &sender("people", "eve", "eve"), is_memory_short, now));
         }
+    }
+
+    #[test]
+    fn the_queue_of_a_removed_replica_is_kept_only_for_its_events() {
+        let now = Instant::now();
+        let expires_at = now + REMOVED_QUEUE_RETENTION;
+        let mut state = QueueState { expires_at: Some(expires_at), ..QueueState::default() };
+        state.timing.flushed_at = Some(now);
+        assert!(!state.is_needed(now));
+
+        state.push("{}", &sender("people", "ann", "ann"), false, now);
+        assert_eq!([now, expires_at].map(|time| state.is_needed(time)), [true, false]);
     }
 
     #[test]

@@ -320,6 +320,8 @@ impl Cell for CellService {
         let rotate = async move {
             let _awake = hosted.keep_awake();
             host.rotate_key(hosted.id()).await?;
+            // The audit events on the disk are still encrypted with the old key.
+            hosted.audit.set_data_key(hosted.group().data_key());
             tracing::info!(cluster = %hosted.id(), "data key rotated");
             Ok(RotateDataKeyResponse {})
         };
