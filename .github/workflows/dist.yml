@@ -13,7 +13,7 @@ permissions:
 jobs:
   dist:
     runs-on: ubuntu-24.04
-    timeout-minutes: 240
+    timeout-minutes: 360
     # The binaries need at least the C library that they were linked against, so build them on Debian 12.
     container: rust:1.95-bookworm
     steps:
@@ -23,7 +23,7 @@ jobs:
       # The checkout belongs to the runner's user, and the container runs as root.
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - uses: mamba-org/setup-micromamba@v2
-      - run: cargo xtask dist
+      - run: cargo xtask dist --pgo
         env:
           # Four large compilations at once could exceed the runner's 16 GB of memory.
           CARGO_BUILD_JOBS: "2"

@@ -112,7 +112,7 @@ enum XtaskCommand {
     },
     /// Build the release files: stripped binaries, a Debian package, an OCI image, the clients and checksums
     Dist {
-        /// Optimize `roadstead` with a profile of the benchmarks. This compiles it twice, and resumes after an interruption
+        /// Optimize `roadstead` with a profile of the benchmarks, as releases do. This compiles it twice, and can be resumed
         #[arg(long)]
         pgo: bool,
     },

@@ -258,9 +258,9 @@ pub fn install_tools(tier: TestTier, node: &console::Node) -> Result<()> {
     Ok(())
 }
 
-/// Builds the release files, and runs the whole-fleet test with the packaged binary, the VM test, or both.
+/// Builds the files as a release does, and runs the whole-fleet test with the packaged binary, the VM test, or both.
 fn test_release_files(whole_fleet: bool, vm: bool) -> Result<()> {
-    dist::build(&root()?, &target_dir()?, false)?;
+    dist::build(&root()?, &target_dir()?, true)?;
 
     let mut stages = FailedStages::default();
     if whole_fleet {
