@@ -121,6 +121,10 @@ impl Pattern {
             }
             Pattern::Unread { call, count } => {
                 let clients = clients(endpoint, *count, Some(0))?;
+                // An unoptimized build needs longer to queue all requests than the server waits for a handshake.
+                let greeting = Call::get("/version");
+                join_all(clients.iter().map(|client| client.start(&greeting))).await;
+
                 join_all((0..*count).map(|number| hold(&clients[number % clients.len()], call, outcomes)))
                     .await;
             }
