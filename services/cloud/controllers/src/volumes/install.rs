@@ -19,6 +19,10 @@ const LOCAL_PATH_PROVISIONER: &str = "roadstead.dev/local-path";
 const LOCAL_PATH_CLASS: &str = "local-path";
 const IS_DEFAULT: &str = "storageclass.kubernetes.io/is-default-class";
 const IS_DEFAULT_BETA: &str = "storageclass.beta.kubernetes.io/is-default-class";
+/// Marks a class that an import has created in the image of the default class.
+const FOLLOWS_DEFAULT: &str = "roadstead.dev/follows-default-class";
+/// An annotation of the class `cloud`. It holds a copy of the class that is being deleted and created again, in JSON.
+const PENDING_CLASS: &str = "disk.roadstead.dev/pending-class";
 pub(super) const IS_DEFAULT_SNAPSHOT_CLASS: &str = "snapshot.storage.kubernetes.io/is-default-class";
 
 impl VolumeController {
@@ -63,21 +67,26 @@ impl VolumeController {
 
     async fn install_storage_class(&self) -> Result<(), Status> {
         let classes = self.read_all(&CLASSES).await?;
-        let becomes_default = !self.has_hand_joined_nodes()
+        let replaces_local_path = !self.has_hand_joined_nodes()
             && (classes.is_empty() || classes.iter().any(is_default))
-            && classes.iter().all(|class| !is_default(class) || is_local_path(class));
+            && classes
+                .iter()
+                .all(|class| !is_default(class) || is_local_path(class) || follows_default(class));
+        // An imported class that is the default stays the default, and gives cloud volumes from now on.
+        let has_imported_default = classes.iter().any(|class| is_default(class) && follows_default(class));
+        let becomes_default = replaces_local_path && !has_imported_default;
 
-        // Only machines of pools have this label, and only they can have volumes.
-        let on_pools = json!({"key": "roadstead.dev/capacity-type", "values": ["on-demand", "spot"]});
-        let class = json!({
-            "metadata": {"name": CLASS, "annotations": {IS_DEFAULT: becomes_default.to_string()}},
-            "provisioner": DRIVER, "reclaimPolicy": "Delete", "volumeBindingMode": "WaitForFirstConsumer",
-            "allowVolumeExpansion": true, "allowedTopologies": [{"matchLabelExpressions": [on_pools]}],
-        });
+        let mut metadata = json!({"name": CLASS, "annotations": {IS_DEFAULT: becomes_default.to_string()}});
+        if replaces_local_path && has_imported_default {
+            // This records the decision for a later attempt, which may find the imported class deleted.
+            metadata["annotations"][TAKEN_OVER] = json!("true");
+        }
+        let class = cloud_class(&metadata, "Delete");
         self.create(&CLASSES, "StorageClass", class).await?;
 
         let Some(class) = self.read(&CLASSES, "", CLASS).await? else { return Ok(()) };
-        if !is_default(&class) || str_at(&class, "provisioner") != DRIVER {
+        let has_taken_over = is_default(&class) || class.annotation(TAKEN_OVER).is_some();
+        if !has_taken_over || str_at(&class, "provisioner") != DRIVER {
             return Ok(());
         }
 
@@ -94,6 +103,41 @@ impl VolumeController {
             self.patch(&CLASSES, &previous, json!({"metadata": {"annotations": {IS_DEFAULT: "false"}}}))
                 .await?;
         }
+        self.replace_imported_classes(class).await
+    }
+
+    /// Gives this driver the imported classes that imitate `local-path`. A class's provisioner cannot change, so each is
+    /// deleted and created again. The binder then passes its waiting claims to the new provisioner.
+    async fn replace_imported_classes(&self, mut cloud: Document) -> Result<(), Status> {
+        // An earlier attempt may have ended between the deletion and the creation.
+        if let Some(pending) =
+            cloud.annotation(PENDING_CLASS).and_then(|text| serde_json::from_str(text).ok())
+        {
+            self.create(&CLASSES, "StorageClass", pending).await?;
+        }
+
+        for mut class in self.read_all(&CLASSES).await?.into_iter().filter(follows_default) {
+            let mut metadata = json!({"name": class.name()});
+            for field in ["labels", "annotations", "ownerReferences"] {
+                if let Some(value) = class.get(&format!("metadata.{field}")) {
+                    metadata[field] = value.clone();
+                }
+            }
+            let replacement = cloud_class(&metadata, class.get_str("reclaimPolicy").unwrap_or("Delete"));
+            let patch = json!({"metadata": {"annotations": {PENDING_CLASS: replacement.to_string()}}});
+            cloud = self.patch(&CLASSES, &cloud, patch).await?;
+
+            // A finalizer would keep the name in use, and let the class vanish after the copy is gone.
+            if !class.finalizers().is_empty() {
+                class = self.patch(&CLASSES, &class, json!({"metadata": {"finalizers": null}})).await?;
+            }
+            self.delete_object(&CLASSES, &class).await?;
+            self.create(&CLASSES, "StorageClass", replacement).await?;
+        }
+
+        if cloud.annotation(PENDING_CLASS).is_some() {
+            self.patch(&CLASSES, &cloud, json!({"metadata": {"annotations": {PENDING_CLASS: null}}})).await?;
+        }
         Ok(())
     }
 
@@ -102,6 +146,24 @@ impl VolumeController {
         let is_machine = |name: &str| state.entries.values().any(|entry| entry.name() == name);
         state.nodes.values().any(|node| !node.labels.contains_key(LABEL_POOL) && !is_machine(&node.name))
     }
+}
+
+/// Returns a StorageClass of this driver.
+fn cloud_class(metadata: &Value, reclaim_policy: &str) -> Value {
+    // Only machines of pools have this label, and only they can have volumes.
+    let on_pools = json!({"key": "roadstead.dev/capacity-type", "values": ["on-demand", "spot"]});
+    json!({
+        "metadata": metadata, "provisioner": DRIVER, "reclaimPolicy": reclaim_policy,
+        "volumeBindingMode": "WaitForFirstConsumer", "allowVolumeExpansion": true,
+        "allowedTopologies": [{"matchLabelExpressions": [on_pools]}],
+    })
+}
+
+/// Returns true for an imported class that gives local volumes only because the default class did.
+fn follows_default(class: &Document) -> bool {
+    class.annotation(FOLLOWS_DEFAULT) == Some("true")
+        && str_at(class, "provisioner") == LOCAL_PATH_PROVISIONER
+        && !class.is_deleting()
 }
 
 fn is_default(class: &Document) -> bool {

@@ -127,6 +127,74 @@ async fn the_class_becomes_the_default_only_if_that_surprises_nobody() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_imported_class_gives_cloud_volumes_after_the_first_pool() {
+    const LOCAL_PATH: &str = "roadstead.dev/local-path";
+    for default_class in ["local-path", "gp3"] {
+        let mut cluster = start().await;
+        let class = |name: &str| {
+            let annotations = json!({IS_DEFAULT: (name == default_class).to_string()});
+            let metadata = json!({"name": name, "labels": {"team": "blue"}, "annotations": annotations});
+            json!({"metadata": metadata, "provisioner": LOCAL_PATH, "reclaimPolicy": "Retain"})
+        };
+        let mut imported = class("gp3");
+        imported["metadata"]["annotations"]["roadstead.dev/follows-default-class"] = json!("true");
+        for class in [class("local-path"), class("own"), imported.clone()] {
+            cluster.api.put(&CLASSES, class);
+        }
+
+        // The leader dies between the deletion of the class and its creation.
+        cluster.api.fail_next("delete", "storageclasses", api_machinery::Status::internal("busy"));
+        cluster.pool(1);
+        while cluster.api.read(&CLASSES, "", "cloud").is_none() {
+            tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+        }
+        cluster.kill().await;
+        assert_eq!(cluster.api.read(&CLASSES, "", "gp3").unwrap()["provisioner"], LOCAL_PATH);
+        cluster.api.remove(&CLASSES, "", "gp3");
+        cluster.start_leader();
+        run_for(&cluster, 20).await;
+
+        let read = |name: &str| cluster.api.read(&CLASSES, "", name).unwrap();
+        assert_eq!(read("gp3")["provisioner"], DRIVER);
+        for path in ["/metadata/labels", "/metadata/annotations", "/reclaimPolicy"] {
+            assert_eq!(read("gp3").pointer(path), imported.pointer(path), "{path}");
+        }
+        assert_eq!(read("own")["provisioner"], LOCAL_PATH);
+        assert_eq!(read("cloud")["metadata"]["annotations"][IS_DEFAULT] == "true", default_class != "gp3");
+        assert!(!read("cloud").to_string().contains("pending-class"));
+
+        // The binder names the class's current provisioner in a waiting claim.
+        let volume = create_claim(&cluster, "data", "1Gi", None);
+        edit(&cluster, &CLAIMS, "data", |claim| claim["spec"]["storageClassName"] = json!("gp3"));
+        run_for(&cluster, 5).await;
+        let spec = cluster.api.read(&VOLUMES, "", &volume).unwrap()["spec"].clone();
+        assert!(
+            spec["storageClassName"] == "gp3" && spec["persistentVolumeReclaimPolicy"] == "Retain",
+            "{spec}"
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn every_imported_class_is_replaced() {
+    let cluster = start().await;
+    for (name, annotation) in [
+        ("local-path", IS_DEFAULT),
+        ("gp2", "roadstead.dev/follows-default-class"),
+        ("gp3", "roadstead.dev/follows-default-class"),
+    ] {
+        let metadata =
+            json!({"name": name, "annotations": {annotation: "true"}, "finalizers": ["example.com/keep"]});
+        cluster.api.put(&CLASSES, json!({"metadata": metadata, "provisioner": "roadstead.dev/local-path"}));
+    }
+    cluster.pool(0);
+    run_for(&cluster, 10).await;
+    for name in ["gp2", "gp3"] {
+        assert_eq!(cluster.api.read(&CLASSES, "", name).unwrap()["provisioner"], DRIVER, "{name}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_volume_follows_its_pod_grows_and_is_deleted_with_its_claim() {
     let mut cluster = with_machine().await;
     let volume = bound_claim(&cluster, "data").await;
