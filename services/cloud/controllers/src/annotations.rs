@@ -1,14 +1,15 @@
 //! Parses the Service annotations that configure a load balancer.
 //!
 //! Names and values are those of upstream's AWS cloud provider and of the AWS Load Balancer Controller. Other
-//! annotations and attributes are ignored, so that a chart written for EKS still gets a load balancer. The one
-//! exception is [`OPENSTACK_INTERNAL`], because ignoring it would publish a Service that was meant to be private.
+//! annotations and attributes are ignored, so that a chart written for EKS still gets a load balancer.
+//!
+//! Not here: the other annotations that restrict access, which are never ignored (`restrictions`).
 
 use cloud_interface::LoadBalancerOptions;
 use serde_json::Value;
 
-const PREFIX: &str = "service.beta.kubernetes.io/aws-load-balancer-";
-const OPENSTACK_INTERNAL: &str = "service.beta.kubernetes.io/openstack-internal-load-balancer";
+pub(crate) const PREFIX: &str = "service.beta.kubernetes.io/aws-load-balancer-";
+pub(crate) const OPENSTACK_INTERNAL: &str = "service.beta.kubernetes.io/openstack-internal-load-balancer";
 /// Maximum entries of a list. It is AWS's limit for the certificates of one load balancer.
 const MAX_LIST_LENGTH: usize = 25;
 
@@ -63,6 +64,7 @@ pub(crate) fn balancer_options(annotations: &Value, ports: &Value) -> Result<Loa
         (Some("internal"), _) | (None, Some("0.0.0.0/0")) => Some(true),
         (Some("internet-facing"), _) => Some(false),
         (Some(_), _) => return Err(invalid("scheme", "must be internal or internet-facing")),
+        // Release 0.1.0 honored this value, so it must hold even where `restrictions` ignores the annotation.
         (None, None) if annotations.0[OPENSTACK_INTERNAL] == "true" => Some(true),
         (None, _) => annotations.flag("internal")?,
     };
@@ -172,6 +174,131 @@ mod tests {
         for (value, expected) in [("true", Some(true)), ("false", None)] {
             let options = balancer_options(&json!({OPENSTACK_INTERNAL: value}), &Value::Null).unwrap();
             assert_eq!(options.internal, expected);
+        }
+    }
+
+    /// Returns `public`, `internal`, the source ranges, or `refused`, for annotations that are given as `KEY=VALUE`,
+    /// separated by spaces. `aws-` and `beta/` abbreviate the usual prefixes. A refusal must name the first annotation.
+    fn access(text: &str, source_ranges: &[&str]) -> String {
+        let text = text.replace("aws-", PREFIX).replace("beta/", "service.beta.kubernetes.io/");
+        let entries: Vec<(&str, &str)> =
+            text.split(' ').map(|entry| entry.split_once('=').unwrap()).collect();
+        let annotations: Value = entries.iter().copied().collect();
+
+        let mut options = balancer_options(&annotations, &Value::Null).unwrap();
+        let mut ranges: Vec<String> = source_ranges.iter().map(ToString::to_string).collect();
+        match crate::restrictions::enforce(&annotations, &|_| false, &mut options, &mut ranges) {
+            Err(message) => {
+                assert!(message.starts_with(&format!("annotation {} ", entries[0].0)), "{message}");
+                "refused".to_owned()
+            }
+            Ok(_) if options.internal == Some(true) => "internal".to_owned(),
+            Ok(_) if ranges.is_empty() => "public".to_owned(),
+            Ok(_) => ranges.join(" "),
+        }
+    }
+
+    #[test]
+    fn a_service_that_is_private_on_another_cloud_is_internal() {
+        for text in [
+            "networking.gke.io/load-balancer-type=Internal",
+            "cloud.google.com/load-balancer-type=internal networking.gke.io/internal-load-balancer-subnet=a",
+            "beta/azure-load-balancer-internal=True beta/azure-load-balancer-internal-subnet=apps",
+            "beta/azure-load-balancer-internal=false networking.gke.io/load-balancer-type=Internal",
+            "beta/openstack-internal-load-balancer=TRUE",
+            "beta/oci-load-balancer-internal=true",
+            "oci-network-load-balancer.oraclecloud.com/internal=true",
+            "service.kubernetes.io/ibm-load-balancer-cloud-provider-ip-type=private",
+            "beta/alibaba-cloud-loadbalancer-address-type=intranet",
+            "service.kubernetes.io/qcloud-loadbalancer-internal-subnetid=subnet-1",
+            "beta/cce-load-balancer-internal-vpc=true",
+            r#"kubernetes.io/elb.autocreate={"type":"inner"}"#,
+            "load-balancer.hetzner.cloud/disable-public-network=true",
+            "beta/do-loadbalancer-network=INTERNAL",
+            "beta/scw-loadbalancer-private=true",
+            "yandex.cloud/load-balancer-type=internal",
+            "lb.stackit.cloud/internal-lb=true",
+            "aws-type=external",
+            "aws-type=nlb-ip",
+            "aws-private-ipv4-addresses=10.0.0.1",
+            "metallb.io/address-pool=private aws-scheme=internal",
+        ] {
+            assert_eq!(access(text, &[]), "internal", "{text}");
+        }
+    }
+
+    #[test]
+    fn a_restriction_that_cannot_be_honored_is_refused() {
+        for text in [
+            "beta/azure-load-balancer-internal=yes",
+            "networking.gke.io/load-balancer-type=Intern",
+            "kubernetes.io/elb.autocreate=inner",
+            "networking.gke.io/load-balancer-type=Internal aws-scheme=internet-facing",
+            "beta/openstack-internal-load-balancer=true aws-internal=false",
+            "aws-type=external aws-eip-allocations=a",
+            "aws-security-groups=sg-1",
+            "aws-security-groups=sg-1 aws-scheme=internal",
+            "aws-extra-security-groups=sg-1",
+            "aws-security-group-prefix-lists=pl-1",
+            "aws-subnets=private-a,private-b",
+            "beta/azure-allowed-service-tags=AzureCloud",
+            "beta/azure-deny-all-except-load-balancer-source-ranges=true",
+            "beta/azure-load-balancer-internal-subnet=apps",
+            "oci.oraclecloud.com/oci-network-security-groups=ocid1",
+            "beta/alibaba-cloud-loadbalancer-acl-id=acl-1",
+            "kubernetes.io/elb.acl-id=1",
+            "beta/linode-loadbalancer-firewall-id=1",
+            "beta/do-loadbalancer-allow-rules=ip:192.0.2.1",
+            "beta/do-loadbalancer-deny-rules=ip:192.0.2.1",
+            "metallb.universe.tf/address-pool=internal-pool",
+            "metallb.io/loadBalancerIPs=192.168.1.10",
+            "lbipam.cilium.io/ips=10.0.0.5",
+            r#"projectcalico.org/loadBalancerIPs=["10.0.0.5"]"#,
+            "purelb.io/addresses=10.0.0.5",
+            "cis.f5.com/ip=10.0.0.5",
+            "service.antrea.io/external-ip-pool=internal",
+            "example.com/load-balancer-private=true",
+            "lb.example.com/ipAllowList=192.0.2.0/24",
+        ] {
+            assert_eq!(access(text, &[]), "refused", "{text}");
+        }
+    }
+
+    #[test]
+    fn an_annotation_that_restricts_nothing_leaves_a_service_public() {
+        for text in [
+            "aws-type=nlb",
+            "aws-type=external aws-scheme=internet-facing",
+            "aws-type=external aws-internal=false",
+            "aws-internal=true aws-scheme=internet-facing",
+            "aws-security-groups=",
+            "aws-manage-backend-security-group-rules=true aws-subnets=subnet-1 aws-nlb-target-type=ip",
+            "beta/azure-load-balancer-internal=false networking.gke.io/load-balancer-type=External",
+            "beta/alibaba-cloud-loadbalancer-acl-status=off",
+            r#"kubernetes.io/elb.autocreate={"type":"public"}"#,
+            "load-balancer.hetzner.cloud/use-private-ip=true",
+            "service.kubernetes.io/firewall-rule=k8s2-1",
+            "metallb.io/allow-shared-ip=web",
+            "external-dns.alpha.kubernetes.io/internal-hostname=web.internal",
+            "meta.helm.sh/release-name=internal argocd.argoproj.io/tracking-id=private prometheus.io/scheme=http",
+            "example.com/internal-owner=shop",
+        ] {
+            assert_eq!(access(text, &[]), "public", "{text}");
+        }
+    }
+
+    #[test]
+    fn source_ranges_of_an_annotation_are_never_widened() {
+        let rows: [(&str, &[&str], &str); 6] = [
+            ("10.0.0.0/8,fd00::/8", &[], "10.0.0.0/8 fd00::/8"),
+            ("10.0.0.0/8,192.0.2.0/24", &["10.0.0.0/8"], "10.0.0.0/8"),
+            ("0.0.0.0/0", &["10.0.0.0/8"], "10.0.0.0/8"),
+            ("10.0.0.0/8", &["192.0.2.0/24"], "refused"),
+            ("10.0.0.0/33", &[], "refused"),
+            (",", &[], "refused"),
+        ];
+        for (value, field, expected) in rows {
+            assert_eq!(access(&format!("beta/azure-allowed-ip-ranges={value}"), field), expected, "{value}");
         }
     }
 

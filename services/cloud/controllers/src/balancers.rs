@@ -15,8 +15,9 @@ use rand::Rng;
 use serde_json::{Value, json};
 use tenant_client::PatchRequest;
 
-use crate::ledger::{LedgerEntry, LedgerPhase, LedgerResource};
+use crate::ledger::{BalancerSettings, LedgerEntry, LedgerPhase, LedgerResource};
 use crate::pools::CALL_SETTLE_TIME;
+use crate::restrictions;
 use crate::runner::{CloudContext, CloudState, JobOutcome, SERVICES};
 use crate::services::{BalancerNeed, FAILURE_CONDITION, FINALIZER, ServiceView, balancer_status, targets};
 
@@ -101,7 +102,7 @@ pub(crate) async fn reconcile_service(context: &CloudContext, key: &str) -> JobO
     let regarding = regarding(&view);
     let (requeue_after, failure) = match result {
         Ok(requeue_after) => {
-            context.state.lock().balancer_errors.remove(key);
+            publish_warning(&mut context.state.lock(), key);
             (requeue_after, None)
         }
         // The Service was changed or deleted concurrently.
@@ -117,6 +118,16 @@ pub(crate) async fn reconcile_service(context: &CloudContext, key: &str) -> JobO
 
     let events = events.into_iter().map(|text| (regarding.clone(), text)).collect();
     JobOutcome { requeue_after, events, failure, enqueue: Vec::new() }
+}
+
+/// Replaces a reconciled Service's error in the cluster's status with the Service's warning, if it has one.
+fn publish_warning(state: &mut CloudState, key: &str) {
+    let condition = state.services.get(key).and_then(ServiceView::failure_condition);
+    let warning = condition.filter(|condition| condition["reason"] == RESTRICTION_IGNORED);
+    match warning.and_then(|condition| condition["message"].as_str()) {
+        Some(message) => state.balancer_errors.insert(key.to_owned(), message.to_owned()),
+        None => state.balancer_errors.remove(key),
+    };
 }
 
 /// A failure that the Service's owner sees in a condition and an Event.
@@ -155,11 +166,7 @@ async fn handle_failure(context: &CloudContext, view: &ServiceView, failure: &Sy
         latest
     };
 
-    let since = view.failure_condition().map(|old| old["lastTransitionTime"].clone());
-    let condition = json!({
-        "type": FAILURE_CONDITION, "status": "True", "reason": failure.reason, "message": message,
-        "lastTransitionTime": since.unwrap_or_else(|| json!(context.now().strftime("%FT%TZ").to_string())),
-    });
+    let condition = new_condition(context, &view, failure.reason, &message);
     // The retry of the failed job also repeats this write.
     let _ = patch_service(
         context,
@@ -170,18 +177,29 @@ async fn handle_failure(context: &CloudContext, view: &ServiceView, failure: &Sy
     .await;
 }
 
+fn new_condition(context: &CloudContext, view: &ServiceView, reason: &str, message: &str) -> Value {
+    let since = view.failure_condition().map(|old| old["lastTransitionTime"].clone());
+    json!({
+        "type": FAILURE_CONDITION, "status": "True", "reason": reason, "message": message,
+        "lastTransitionTime": since.unwrap_or_else(|| json!(context.now().strftime("%FT%TZ").to_string())),
+    })
+}
+
 /// Gives the load balancer's last accepted spec the current targets, so that an invalid edit of a Service does not
 /// cut it off from new nodes. Returns `None` if that is not possible.
 async fn update_only_targets(context: &CloudContext, view: &ServiceView) -> Option<()> {
-    let (applied, provider) = {
+    let (accepted, applied_targets, provider) = {
         let state = context.state.lock();
-        let applied = state.applied_specs.get(&view.key())?.clone();
-        let entry = state.entries.get(&applied.client_token).filter(|entry| !entry.is_deleting())?;
-        (applied, entry.provider.clone())
+        let entry = state.entries.get(&view.token()?).filter(|entry| !entry.is_deleting())?;
+        let applied = state.applied_specs.get(&view.key()).filter(|spec| spec.client_token == entry.token);
+        // A new leader has only the ledger's copy. It must not create a load balancer that someone has deleted.
+        let recorded = entry.balancer_settings().filter(|_| state.balancers.contains_key(&entry.token));
+        let accepted = applied.or(recorded.map(|settings| &settings.accepted_spec))?.clone();
+        (accepted, applied.map(|spec| spec.targets.clone()), entry.provider.clone())
     };
     let targets = current_targets(context, &provider, view)?;
-    if targets != applied.targets {
-        let spec = LoadBalancerSpec { targets, ..applied };
+    if applied_targets.as_ref() != Some(&targets) {
+        let spec = LoadBalancerSpec { targets, ..accepted };
         let balancer = ensure_at_provider(&context.cloud(&provider).ok()?, &spec).await.ok()?;
         record_applied(context, &view.key(), &spec, &balancer);
     }
@@ -222,6 +240,35 @@ fn next_check(context: &CloudContext, key: &str) -> Duration {
 
 /// The reason of a failure that the Service's own fields or annotations cause.
 const INVALID_SERVICE: &str = "InvalidService";
+/// The reason of the warning about a load balancer that is more open than its Service's annotations allow.
+const RESTRICTION_IGNORED: &str = "AccessRestrictionIgnored";
+
+/// Narrows `spec` as the Service's annotations demand. Returns the settings to record once the provider accepts it.
+fn restrict_access(
+    view: &ServiceView,
+    entry: Option<&LedgerEntry>,
+    spec: &mut LoadBalancerSpec,
+) -> Result<BalancerSettings, SyncError> {
+    let exists = entry.is_some_and(|entry| entry.id().is_some());
+    let is_ignored = |key: &str| match entry.and_then(LedgerEntry::balancer_settings) {
+        Some(settings) => settings.ignored_annotations.contains(key),
+        // Release 0.1.0 created this load balancer, and its clients may rely on reaching it.
+        None => exists,
+    };
+
+    match restrictions::enforce(&view.annotations, &is_ignored, &mut spec.options, &mut spec.source_ranges) {
+        Ok(ignored_annotations) => {
+            let accepted_spec = LoadBalancerSpec { targets: Vec::new(), ..spec.clone() };
+            Ok(BalancerSettings { accepted_spec, ignored_annotations })
+        }
+        Err(mut message) => {
+            if exists {
+                message.push_str("; until then, the load balancer stays as open as it was");
+            }
+            Err(SyncError::reported(INVALID_SERVICE, message))
+        }
+    }
+}
 
 /// Refuses a certificate or a static address that is not in `allowed`, because it may be that of another cluster.
 fn require_allowed(spec: LoadBalancerSpec, allowed: Option<&[String]>) -> Result<LoadBalancerSpec, String> {
@@ -305,10 +352,13 @@ async fn ensure_balancer(
     let cloud = context.cloud(&provider).map_err(SyncError::no_provider)?;
 
     let Some(targets) = current_targets(context, &provider, view) else { return Ok(Some(POLL_INTERVAL)) };
-    let spec = view
+    let mut spec = view
         .spec(context.cluster, token.clone(), targets)
         .and_then(|spec| require_allowed(spec, desired.allowed_resources.as_deref()))
         .map_err(|message| SyncError::reported(INVALID_SERVICE, message))?;
+    let settings = restrict_access(view, entry.as_ref(), &mut spec)?;
+    let warning = restrictions::warning(&settings.ignored_annotations, &spec.options);
+    let is_recorded = entry.as_ref().and_then(LedgerEntry::balancer_settings) == Some(&settings);
 
     let (applied, cached_balancer, resync_at) = {
         let state = &mut *context.state.lock();
@@ -317,10 +367,10 @@ async fn ensure_balancer(
     };
     let is_active = cached_balancer.as_ref().is_some_and(|item| item.state == LoadBalancerState::Active);
     let is_unchanged = applied.as_ref() == Some(&spec) && is_active;
-    if is_unchanged && context.clock.monotonic() < resync_at {
+    if is_unchanged && is_recorded && context.clock.monotonic() < resync_at {
         // The load balancer is unchanged, but the Service's status may need to be updated.
         if let Some(balancer) = cached_balancer {
-            update_service_status(context, view, &balancer, &spec).await?;
+            update_service_status(context, view, &balancer, &spec, warning, events).await?;
         }
         return Ok(Some(next_check(context, &view.key())));
     }
@@ -343,7 +393,7 @@ async fn ensure_balancer(
     let entry = match entry {
         Some(entry) => entry,
         None => {
-            let resource = LedgerResource::Balancer { uid: view.uid.clone(), service: view.key() };
+            let resource = balancer_resource(view, None);
             let created_at = context.now();
             let entry = LedgerEntry { token, provider, resource, phase: LedgerPhase::Intended, created_at };
             reserve_balancer(context, desired.balancer_quota)?;
@@ -362,8 +412,13 @@ async fn ensure_balancer(
     let failed = |error: CloudError| SyncError::of_provider("ensure", &error);
     crate::networks::ensure(context, &entry.provider).await.map_err(failed)?;
     let balancer = ensure_at_provider(&cloud, &spec).await.map_err(failed)?;
+    let resource = balancer_resource(view, Some(settings));
+    // The load balancer's deletion may have started during the call, and new settings must not undo that.
+    let is_entry_current = context.state.lock().entries.get(&entry.token) == Some(&entry);
     if entry.id() != Some(&balancer.id) {
-        context.put(entry.as_created(&balancer.id, context.now())).await?;
+        context.put(LedgerEntry { resource, ..entry.as_created(&balancer.id, context.now()) }).await?;
+    } else if !is_recorded && is_entry_current {
+        context.put(LedgerEntry { resource, ..entry }).await?;
     }
     record_applied(context, &view.key(), &spec, &balancer);
     context.state.lock().balancers.insert(balancer.client_token.clone(), balancer.clone());
@@ -376,7 +431,8 @@ async fn ensure_balancer(
     }
 
     let latest_view = context.state.lock().services.get(&view.key()).cloned();
-    update_service_status(context, latest_view.as_ref().unwrap_or(view), &balancer, &spec).await?;
+    update_service_status(context, latest_view.as_ref().unwrap_or(view), &balancer, &spec, warning, events)
+        .await?;
     if !is_unchanged {
         events.push(match only_targets_changed {
             true => EventText::normal("UpdatedLoadBalancer", "Updated load balancer with new hosts"),
@@ -384,6 +440,10 @@ async fn ensure_balancer(
         });
     }
     Ok(Some(next_check(context, &view.key())))
+}
+
+fn balancer_resource(view: &ServiceView, settings: Option<BalancerSettings>) -> LedgerResource {
+    LedgerResource::Balancer { uid: view.uid.clone(), service: view.key(), settings: settings.map(Box::new) }
 }
 
 /// Counts one more load balancer against `quota`. Several Services are reconciled at the same time.
@@ -461,21 +521,35 @@ fn current_targets(
     })
 }
 
-/// Writes the load balancer's addresses to the Service's status if they differ, and removes the failure condition.
+/// Writes the load balancer's addresses to the Service's status if they differ. Replaces the failure condition
+/// with `warning`, or removes it. A warning causes an Event only when it enters the condition.
 async fn update_service_status(
     context: &CloudContext,
     view: &ServiceView,
     balancer: &CloudLoadBalancer,
     spec: &LoadBalancerSpec,
+    warning: Option<String>,
+    events: &mut Vec<EventText>,
 ) -> Result<(), SyncError> {
     let status = balancer_status(balancer, spec);
     let ingress = |status: &Value| status["ingress"].as_array().cloned().unwrap_or_default();
-    let has_failed = view.failure_condition().is_some();
-    if ingress(&view.balancer_status) == ingress(&status) && !has_failed {
-        return Ok(());
+    let message = view.failure_condition().map(|condition| condition["message"].as_str().unwrap_or_default());
+    if message == warning.as_deref() {
+        if ingress(&view.balancer_status) == ingress(&status) {
+            return Ok(());
+        }
+        let patch = json!({"loadBalancer": {"ingress": status["ingress"]}});
+        return patch_service(context, view, Value::Null, patch).await;
     }
-    let metadata = if has_failed { json!({}) } else { Value::Null };
-    patch_service(context, view, metadata, healthy_status(view, &status["ingress"])).await
+
+    let mut patch = healthy_status(view, &status["ingress"]);
+    if let Some(warning) = &warning {
+        let condition = new_condition(context, view, RESTRICTION_IGNORED, warning);
+        patch["conditions"] = json!(view.conditions_with(Some(condition)));
+    }
+    patch_service(context, view, json!({}), patch).await?;
+    events.extend(warning.map(|warning| EventText::warning(RESTRICTION_IGNORED, warning)));
+    Ok(())
 }
 
 /// Returns the patch of a Service's status that sets `ingress` and removes the failure condition.

@@ -9,10 +9,12 @@
 //! Not here: storage of the ledger. A cell stores it in the cluster's own Raft group and writes under the
 //! leader's term, so a deposed leader cannot write, and therefore cannot start a call.
 
+use std::collections::BTreeSet;
+
 use async_trait::async_trait;
 use base_clock::Timestamp;
 use base_ids::NodePoolId;
-use cloud_interface::{ClientToken, is_default};
+use cloud_interface::{ClientToken, LoadBalancerSpec, is_default};
 use serde::{Deserialize, Serialize};
 
 /// The ledger's record of one cloud resource, identified by its client token.
@@ -45,6 +47,10 @@ pub enum LedgerResource {
         uid: String,
         /// `namespace/name`
         service: String,
+        /// It is written together with the load balancer's ID. An entry with an ID and without settings is therefore
+        /// from release 0.1.0.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        settings: Option<Box<BalancerSettings>>,
     },
     /// The entry's token is `network-` and the provider's name. At the provider, it is [`ClientToken::network`].
     Network {
@@ -67,6 +73,17 @@ pub enum LedgerResource {
         size_bytes: u64,
         retain: bool,
     },
+}
+
+/// The facts about an existing load balancer that a new leader cannot derive from its Service.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct BalancerSettings {
+    /// The last spec that the provider accepted, without its targets. It stays in force while the Service is refused.
+    pub accepted_spec: LoadBalancerSpec,
+    /// The keys of the restricting annotations that release 0.1.0 ignored, and that only cause a warning.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub ignored_annotations: BTreeSet<String>,
 }
 
 /// The choices that were made for a machine before its create call. A repeated call must make the same ones.
@@ -179,6 +196,11 @@ impl LedgerEntry {
     pub(crate) fn maintenance(&self) -> Option<&MachineMaintenance> {
         let LedgerResource::Machine { maintenance, .. } = &self.resource else { return None };
         Some(maintenance)
+    }
+    /// Returns `None` for other resources than load balancers, and until the settings have been recorded.
+    pub(crate) fn balancer_settings(&self) -> Option<&BalancerSettings> {
+        let LedgerResource::Balancer { settings, .. } = &self.resource else { return None };
+        settings.as_deref()
     }
     /// Returns the drain of a machine's node, if one has started.
     pub fn drain(&self) -> Option<&NodeDrain> {

@@ -31,6 +31,7 @@ mod pool_status;
 mod pools;
 mod preview;
 mod provider_poll;
+mod restrictions;
 mod runner;
 mod scaling;
 mod services;
@@ -39,8 +40,8 @@ mod volumes;
 pub use boot_logs::{BootLogError, MachineBootLog};
 pub use drain::needs_eviction;
 pub use ledger::{
-    CloudLedger, DeletedResource, DrainStage, LedgerEntry, LedgerError, LedgerPhase, LedgerResource,
-    MachineMaintenance, MachinePlacement, NodeDrain,
+    BalancerSettings, CloudLedger, DeletedResource, DrainStage, LedgerEntry, LedgerError, LedgerPhase,
+    LedgerResource, MachineMaintenance, MachinePlacement, NodeDrain,
 };
 pub use machines::{CancellableScaleDown, LocalVolume, pool_reference};
 pub use metrics::{CloudMetrics, LabeledCounter};

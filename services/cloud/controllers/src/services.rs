@@ -22,7 +22,8 @@ use crate::pools::TAG_CLUSTER;
 pub(crate) const FINALIZER: &str = "service.kubernetes.io/load-balancer-cleanup";
 /// The `loadBalancerClass` that selects this controller. A Service without a class selects it too.
 const BALANCER_CLASS: &str = "roadstead.dev/load-balancer";
-/// The type of the condition that a Service has while its load balancer cannot be reconciled.
+/// The type of the condition that a Service has while its load balancer cannot be reconciled, or is more open than
+/// its annotations allow.
 pub(crate) const FAILURE_CONDITION: &str = "LoadBalancerSyncFailed";
 /// Nodes with this label are not load balancer targets.
 const EXCLUDE_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
@@ -42,7 +43,7 @@ pub(crate) struct ServiceView {
     pub finalizers: Vec<String>,
     deleting: bool,
     spec: Value,
-    annotations: Value,
+    pub annotations: Value,
     pub balancer_status: Value,
     conditions: Vec<Value>,
 }
@@ -119,7 +120,8 @@ impl ServiceView {
         self.spec["externalTrafficPolicy"] == "Local"
     }
 
-    /// Returns the desired load balancer. The error is a message for the Service's owner.
+    /// Returns the desired load balancer, before `restrictions::enforce` narrows it. The error is a message for the
+    /// Service's owner.
     pub(crate) fn spec(
         &self,
         cluster: ClusterId,

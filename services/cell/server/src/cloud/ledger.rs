@@ -224,7 +224,11 @@ mod tests {
         LedgerEntry {
             token: token.parse().unwrap(),
             provider: "local".to_owned(),
-            resource: LedgerResource::Balancer { uid: token.to_owned(), service: format!("default/{token}") },
+            resource: LedgerResource::Balancer {
+                uid: token.to_owned(),
+                service: format!("default/{token}"),
+                settings: None,
+            },
             phase: LedgerPhase::Created { id: format!("lb-{token}"), at: created_at },
             created_at,
         }
