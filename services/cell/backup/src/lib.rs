@@ -16,6 +16,7 @@ pub mod audit;
 mod changes;
 mod cluster;
 mod destination;
+mod export;
 pub mod handlers;
 mod history;
 mod jobs;
@@ -67,6 +68,7 @@ use self::secrets::SecretsFile;
 
 pub use cluster::{CellReplicas, ClusterGuard, OpenCluster, PeerCells};
 pub use destination::DestinationId;
+pub use export::{BackedUpObjects, ExportError};
 pub use history::HistoryConflict;
 pub use jobs::ShareLookup;
 pub use keys::SAVED_KEYS_DIR;

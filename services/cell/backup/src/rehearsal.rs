@@ -12,11 +12,12 @@ use fleet_pki::BackupKeyWrapper;
 use futures::future::BoxFuture;
 use store_backup::{
     BackupError, BackupKey, BackupKeySource, BackupStore, ObjectStore, PutCondition, RestorePoint,
-    RetentionPolicy,
+    RestoredState, RetentionPolicy,
 };
 use tokio_util::sync::CancellationToken;
 
 use crate::destination::Destination;
+use crate::export::{self, BackedUpObjects, ExportError};
 use crate::{RestoreError, recover};
 
 /// The state to which a cluster would be recovered.
@@ -52,23 +53,34 @@ impl BackupReader {
     ///
     /// # Errors
     /// Fails in the cases in which a recovery of the cluster would.
-    #[expect(clippy::disallowed_methods, reason = "a command of the operator, outside any cell")]
     pub fn read_latest(&self, id: ClusterId) -> BoxFuture<'static, Result<RecoveryPoint, RestoreError>> {
         let store = self.0.clone();
-        let read = move || -> Result<RecoveryPoint, RestoreError> {
-            let state = match store.read(id, RestorePoint::Latest) {
-                // A running cell may have replaced an object after the manifest was read.
-                Err(BackupError::Damaged { .. }) => store.read(id, RestorePoint::Latest)?,
-                outcome => outcome?,
-            };
+        Box::pin(async move {
+            let state = read_latest_state(store, id).await?;
             recover::check_keys(&state)?;
             let last_change_at = Timestamp::from_millisecond(state.at.at_ms).unwrap_or_default();
             Ok(RecoveryPoint { last_change_at, keys: state.entries.len() })
-        };
-        Box::pin(
-            async move { tokio::task::spawn_blocking(read).await.map_err(|_| RestoreError::Interrupted)? },
-        )
+        })
     }
+
+    /// Returns the API objects of a cluster's newest state. They do not include its private keys or its ledger.
+    ///
+    /// # Errors
+    /// Fails if the backup or any object in it cannot be read.
+    pub fn read_objects(&self, id: ClusterId) -> BoxFuture<'static, Result<BackedUpObjects, ExportError>> {
+        let store = self.0.clone();
+        Box::pin(async move { export::api_objects(read_latest_state(store, id).await?).await })
+    }
+}
+
+#[expect(clippy::disallowed_methods, reason = "a command of the operator, outside any cell")]
+async fn read_latest_state(store: Arc<BackupStore>, id: ClusterId) -> Result<RestoredState, RestoreError> {
+    let read = move || match store.read(id, RestorePoint::Latest) {
+        // A running cell may have replaced an object after the manifest was read.
+        Err(BackupError::Damaged { .. }) => store.read(id, RestorePoint::Latest),
+        outcome => outcome,
+    };
+    Ok(tokio::task::spawn_blocking(read).await.map_err(|_| RestoreError::Interrupted)??)
 }
 
 #[derive(Debug)]

@@ -16,5 +16,5 @@ pub mod layout;
 pub mod output;
 mod program;
 
-pub use commands::{manager_client, run, select_cluster};
+pub use commands::{manager_client, run, select_cluster, write_export};
 pub use program::{LocalAdminAddress, Program, client_definition, main};

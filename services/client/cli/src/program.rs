@@ -59,7 +59,7 @@ pub fn client_definition(version: &'static str) -> Command {
     let program = ClientCli::command()
         .mut_subcommand("cell", |cell| without(&cell, "cell", &["join", "run", "inspect", "recover"]))
         .mut_subcommand("fleet", |fleet| {
-            without(&fleet, "fleet", &["init", "recover"])
+            without(&fleet, "fleet", &["init", "recover", "export"])
                 .mut_subcommand("key", |key| without(&key, "key", &["add", "retire"]))
         });
     help::finish(program, version)

@@ -1,17 +1,31 @@
 //! Copies the objects of one Kubernetes cluster to another.
 //!
-//! [`read_all`] lists the objects of a source, and only reads it. [`select`] decides which of them are copied, and
-//! [`create_all`] creates those in the target. Both clusters are reached with a [`KubernetesClient`]. Only the CLI uses
-//! this crate, so the service never receives the kubeconfig of a foreign cluster.
+//! [`read_all`] lists the objects of a source at one revision, and only reads it. [`export`] turns them into a file.
+//! [`plan`] decides what a target gets from either, and what will not work there. [`apply`] writes that plan, and checks
+//! the target afterward. Only the CLI uses this crate, so the service never receives the kubeconfig of a foreign cluster.
+//!
+//! `selection` follows the references between objects, `portable` removes what ties an object to its source, `storage`
+//! maps classes and volumes, and `caveats` names the rest. These are pure functions.
 //!
 //! Not here: the data in volumes.
 
 mod api;
+mod caveats;
+mod object;
+mod plan;
 mod portable;
+mod providers;
 mod read;
+mod report;
+mod selection;
+mod storage;
+mod target;
+mod webhooks;
 mod write;
 
 pub use api::KubernetesClient;
-pub use portable::{TransferOutcome, TransferResult, caveat, select};
-pub use read::read_all;
-pub use write::create_all;
+pub use plan::{PlanOptions, TransferPlan, export, plan};
+pub use read::{SourceObjects, read_all};
+pub use report::{TransferOutcome, TransferResult};
+pub use target::TargetFacts;
+pub use write::{TransferReport, apply};

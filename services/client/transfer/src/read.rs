@@ -1,98 +1,212 @@
-//! Lists every object of a cluster.
+//! Lists every object of a cluster, as it was at one revision.
 
 use std::collections::HashSet;
 
 use anyhow::{Context, Result};
-use api_machinery::json::{items, text};
+use api_machinery::json::{items, list_at, str_at, text};
 use futures::future::BoxFuture;
+use reqwest::Method;
 use serde_json::{Value, json};
 
 use crate::api::{KubernetesClient, encode_segment, group_path};
-use crate::portable::{self, TransferOutcome, TransferResult};
+use crate::object::{built_in_kind, is_built_in_group};
+use crate::report::{TransferOutcome, TransferResult};
 
 /// The page size of kubectl.
 const PAGE_SIZE: usize = 500;
 
-/// Returns the portable objects of a cluster, and a result for each other object and for each unreadable resource.
+/// A server forgets old revisions, so a slow read may have to start again.
+const MAX_ATTEMPTS: u32 = 3;
+
+/// These are never copied, and change so often that their old revisions would be the first to expire.
+const UNREAD_RESOURCES: [&str; 2] = ["events", "leases"];
+
+/// The contents of a source cluster.
+#[derive(Debug, Default)]
+pub struct SourceObjects {
+    pub objects: Vec<Value>,
+    /// The revision of all objects, except those of aggregated APIs, which have stores of their own. `None` if the
+    /// source has changed too fast, so that each resource was read at another revision.
+    pub revision: Option<u64>,
+    /// A result for each resource that could not be read.
+    pub failures: Vec<TransferResult>,
+}
+
+/// A resource in the version in which it is read.
+struct SourceResource {
+    api_version: String,
+    kind: String,
+    plural: String,
+}
+
+enum ListError {
+    /// The server no longer has the revision, or has deleted the resource since.
+    Outdated,
+    Other(anyhow::Error),
+}
+
+/// Returns all objects of a cluster.
 ///
 /// # Errors
-/// Fails if the list of API groups cannot be read.
-pub fn read_all(
-    source: &KubernetesClient,
-    include_kube_system: bool,
-) -> BoxFuture<'_, Result<(Vec<Value>, Vec<TransferResult>)>> {
+/// Fails if the namespaces or the API groups cannot be read.
+pub fn read_all(source: &KubernetesClient) -> BoxFuture<'_, Result<SourceObjects>> {
     Box::pin(async move {
-        let groups = source.get("/apis").await.context("failed to read the source cluster")?;
-        let mut api_versions = vec![("", "v1")];
-        for group in items(&groups["groups"]) {
-            let others =
-                items(&group["versions"]).iter().filter(|version| **version != group["preferredVersion"]);
-            let versions = std::iter::once(&group["preferredVersion"]).chain(others);
-            api_versions
-                .extend(versions.map(|version| (text(&group["name"]), text(&version["groupVersion"]))));
-        }
-
-        let failure = |kind: &str, error: anyhow::Error| {
-            let all = json!({"kind": kind, "metadata": {"name": "*"}});
-            TransferResult::new(&all, TransferOutcome::Failed, format!("cannot be read: {error:#}"))
-        };
-
-        let mut objects = Vec::new();
-        let mut failures = Vec::new();
-        let mut seen = HashSet::new();
-        for (group, api_version) in api_versions {
-            let list = match source.get(&group_path(api_version)).await {
-                Ok(list) => list,
-                // The metrics APIs store nothing, and are often unavailable.
-                Err(_) if group.ends_with("metrics.k8s.io") => continue,
-                Err(error) => {
-                    failures.push(failure(api_version, error));
-                    continue;
-                }
-            };
-
-            for resource in items(&list["resources"]) {
-                let name = text(&resource["name"]);
-                let kind = text(&resource["kind"]);
-                let allows = |verb: &str| items(&resource["verbs"]).iter().any(|allowed| allowed == verb);
-                let is_event = name == "events" && matches!(group, "" | "events.k8s.io");
-                if name.contains('/') || is_event || !allows("list") || !allows("create") {
-                    continue;
-                }
-                if seen.insert((group, name.to_owned()))
-                    && let Err(error) = list_into(source, api_version, resource, &mut objects).await
-                {
-                    failures.push(failure(kind, error));
-                }
+        for _ in 0..MAX_ATTEMPTS {
+            let page = source
+                .get("/api/v1/namespaces?limit=1")
+                .await
+                .context("failed to read the source cluster")?;
+            let Ok(revision) = str_at(&page, "metadata.resourceVersion").parse() else { break };
+            if let Some(objects) = read_at(source, Some(revision)).await? {
+                return Ok(objects);
             }
         }
-
-        let (objects, results) = portable::select(objects, include_kube_system);
-        failures.extend(results);
-        Ok((objects, failures))
+        read_at(source, None).await?.context("the source's API changes while it is being read")
     })
 }
 
-async fn list_into(
+/// Returns `None` if the source cannot show all resources at `revision`.
+async fn read_at(source: &KubernetesClient, revision: Option<u64>) -> Result<Option<SourceObjects>> {
+    let mut read = SourceObjects { revision, ..SourceObjects::default() };
+    let groups = source.get("/apis").await.context("failed to read the source cluster")?;
+    let core = json!({"name": "", "versions": [{"groupVersion": "v1"}]});
+    let (built_in, others): (Vec<&Value>, Vec<&Value>) = std::iter::once(&core)
+        .chain(items(&groups["groups"]))
+        .partition(|group| is_built_in_group(text(&group["name"])));
+
+    let mut resources = Vec::new();
+    for group in built_in {
+        resources.extend(discover(source, group, &mut read.failures).await);
+    }
+    if !list_each(source, &resources, revision, &mut read).await {
+        return Ok(None);
+    }
+
+    // The definitions of that revision decide, because discovery shows only the present.
+    let definitions =
+        read.objects.iter().filter(|object| built_in_kind(object) == "CustomResourceDefinition");
+    let custom_groups: HashSet<String> =
+        definitions.clone().map(|item| str_at(item, "spec.group").into()).collect();
+    let resources: Vec<SourceResource> = definitions.filter_map(custom_resource).collect();
+    if !list_each(source, &resources, revision, &mut read).await {
+        return Ok(None);
+    }
+
+    // The metrics APIs store nothing, and are often unavailable.
+    let is_aggregated = |name: &str| !custom_groups.contains(name) && !name.ends_with("metrics.k8s.io");
+    for group in others.into_iter().filter(|group| is_aggregated(text(&group["name"]))) {
+        let resources = discover(source, group, &mut read.failures).await;
+        list_each(source, &resources, None, &mut read).await;
+    }
+    Ok(Some(read))
+}
+
+fn failure(kind: &str, error: &anyhow::Error) -> TransferResult {
+    let all = json!({"kind": kind, "metadata": {"name": "*"}});
+    TransferResult::new(&all, TransferOutcome::Failed, format!("cannot be read: {error:#}"))
+}
+
+/// Returns the resources of a group that hold objects, each in the preferred version if that has it.
+async fn discover(
     source: &KubernetesClient,
-    api_version: &str,
-    resource: &Value,
-    objects: &mut Vec<Value>,
-) -> Result<()> {
-    let first =
-        format!("{}/{}?limit={PAGE_SIZE}", group_path(api_version), encode_segment(text(&resource["name"])));
-    let mut path = first.clone();
+    group: &Value,
+    failures: &mut Vec<TransferResult>,
+) -> Vec<SourceResource> {
+    let mut versions: Vec<&Value> = items(&group["versions"]).iter().collect();
+    versions.sort_by_key(|version| **version != group["preferredVersion"]);
+
+    let mut resources: Vec<SourceResource> = Vec::new();
+    for api_version in versions.into_iter().map(|version| text(&version["groupVersion"])) {
+        let list = source.get(&group_path(api_version)).await.unwrap_or_else(|error| {
+            failures.push(failure(api_version, &error));
+            Value::Null
+        });
+
+        for resource in items(&list["resources"]) {
+            let plural = text(&resource["name"]);
+            let allows = |verb: &str| items(&resource["verbs"]).iter().any(|allowed| allowed == verb);
+            let is_unread = is_built_in_group(text(&group["name"])) && UNREAD_RESOURCES.contains(&plural);
+            let is_known = resources.iter().any(|known| known.plural == plural);
+            if !plural.contains('/') && allows("list") && allows("create") && !is_unread && !is_known {
+                let kind = text(&resource["kind"]).to_owned();
+                resources.push(SourceResource {
+                    api_version: api_version.into(),
+                    kind,
+                    plural: plural.into(),
+                });
+            }
+        }
+    }
+    resources
+}
+
+/// Returns the resource of a definition in its storage version. The target can then store its objects before the
+/// conversion webhook runs.
+fn custom_resource(definition: &Value) -> Option<SourceResource> {
+    let is_established =
+        |condition: &Value| condition["type"] == "Established" && condition["status"] == "True";
+    if !list_at(definition, "status.conditions").iter().any(is_established) {
+        return None;
+    }
+
+    let served = list_at(definition, "spec.versions").iter().filter(|version| version["served"] == true);
+    let version = served.min_by_key(|version| version["storage"] != true)?;
+    Some(SourceResource {
+        api_version: format!("{}/{}", str_at(definition, "spec.group"), text(&version["name"])),
+        kind: str_at(definition, "spec.names.kind").to_owned(),
+        plural: str_at(definition, "spec.names.plural").to_owned(),
+    })
+}
+
+/// Adds the objects of `resources` to `read`. Returns false if `revision` is outdated.
+async fn list_each(
+    source: &KubernetesClient,
+    resources: &[SourceResource],
+    revision: Option<u64>,
+    read: &mut SourceObjects,
+) -> bool {
+    for resource in resources {
+        match list(source, resource, revision).await {
+            Ok(objects) => read.objects.extend(objects),
+            Err(ListError::Outdated) => return false,
+            Err(ListError::Other(error)) => read.failures.push(failure(&resource.kind, &error)),
+        }
+    }
+    true
+}
+
+async fn list(
+    source: &KubernetesClient,
+    resource: &SourceResource,
+    revision: Option<u64>,
+) -> Result<Vec<Value>, ListError> {
+    let collection = format!(
+        "{}/{}?limit={PAGE_SIZE}",
+        group_path(&resource.api_version),
+        encode_segment(&resource.plural)
+    );
+    let mut path = match revision {
+        Some(revision) => format!("{collection}&resourceVersion={revision}&resourceVersionMatch=Exact"),
+        None => collection.clone(),
+    };
+
+    let mut objects = Vec::new();
     loop {
-        let page = source.get(&path).await?;
+        let response = source.send(Method::GET, &path, None).await.map_err(ListError::Other)?;
+        if revision.is_some() && matches!(response.code, 404 | 410) {
+            return Err(ListError::Outdated);
+        }
+
+        let page = response.into_body().map_err(ListError::Other)?;
         for mut object in items(&page["items"]).iter().filter(|item| item.is_object()).cloned() {
             // The items of a built-in list do not have these.
-            object["apiVersion"] = api_version.into();
-            object["kind"] = resource["kind"].clone();
+            object["apiVersion"] = resource.api_version.as_str().into();
+            object["kind"] = resource.kind.as_str().into();
             objects.push(object);
         }
-        match text(&page["metadata"]["continue"]) {
-            "" => return Ok(()),
-            token => path = format!("{first}&continue={}", encode_segment(token)),
+        match str_at(&page, "metadata.continue") {
+            "" => return Ok(objects),
+            token => path = format!("{collection}&continue={}", encode_segment(token)),
         }
     }
 }

@@ -1,19 +1,29 @@
-//! Creates portable objects in a cluster, and connects them to their owners.
+//! Creates the objects of a plan in the target, and checks the target afterward.
+//!
+//! A create request cannot set an object's status or field managers, and its owners may not exist yet. Those follow in
+//! [`Writer::finish`], whose last write replaces our own field manager. That manager therefore marks the objects that an
+//! interrupted transfer has left unfinished.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use api_machinery::json::{items, text};
+use api_machinery::json::{items, list_at, str_at, text};
 use futures::future::BoxFuture;
 use futures::stream::{self, StreamExt};
 use reqwest::Method;
 use serde_json::{Value, json};
+use tokio::time::Instant;
 
-use crate::api::{KubernetesClient, encode_segment, group_path};
-use crate::portable::{
-    LAST_STAGE, OWNERS_ANNOTATION, TransferOutcome, TransferResult, built_in_kind, caveat, identity, stage,
+use crate::api::{ApiResponse, KubernetesClient, encode_segment, group_path};
+use crate::object::{
+    OWNERS_ANNOTATION, ObjectKey, annotate, built_in_kind, items_mut, name_of, namespace_of, owners_of,
+    pod_spec, remove, set,
 };
+use crate::plan::{PlannedObject, Stage, TransferPlan};
+use crate::report::{TransferOutcome, TransferResult};
+use crate::target::{find_problems, has_ready_node, is_service_ready};
+use crate::webhooks::{admission_webhooks, required_services};
 
 /// Concurrent writes share Raft entries, but must leave room for the cluster's own requests.
 const MAX_CONCURRENT_WRITES: usize = 16;
@@ -23,172 +33,394 @@ const MAX_CONCURRENT_WRITES: usize = 16;
 const MAX_ATTEMPTS: u32 = 6;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
+/// A webhook can select namespaces, so the final check writes to several. Each costs nine requests.
+const MAX_CHECKED_NAMESPACES: usize = 20;
+
+const FIELD_MANAGER: &str = "roadstead-import";
+/// An unfinished object has this annotation, because one without any field would have no field manager either.
+const UNFINISHED_ANNOTATION: &str = "roadstead.dev/import-unfinished";
+
+/// The outcome of [`apply`].
+#[derive(Debug)]
+pub struct TransferReport {
+    /// One for each object of the source.
+    pub results: Vec<TransferResult>,
+    /// The reasons why the target does not accept writes or does not serve discovery.
+    pub problems: Vec<String>,
+}
+
+/// Creates the objects of `plan`. Existing objects stay as they are, so it can be repeated. It waits up to `timeout` for
+/// the servers of webhooks and aggregated APIs.
+///
+/// # Errors
+/// Fails if the target cannot be reached.
+pub fn apply(
+    target: &KubernetesClient,
+    plan: TransferPlan,
+    timeout: Duration,
+) -> BoxFuture<'_, Result<TransferReport>> {
+    Box::pin(async move {
+        let mut writer = Writer { target, stored: Vec::new(), results: plan.left_out };
+        let mut stages: Vec<Vec<PlannedObject>> = Stage::ALL.map(|_| Vec::new()).into();
+        for planned in plan.objects {
+            stages[Stage::of(&planned.object) as usize].push(planned);
+        }
+
+        for (stage, mut objects) in Stage::ALL.into_iter().zip(stages) {
+            if stage == Stage::Extensions {
+                objects = writer.wait_for_servers(objects, timeout).await;
+            }
+            writer
+                .create_all(objects)
+                .await
+                .context("failed to reach the target; repeat the command to continue")?;
+            writer.finish_all().await;
+        }
+
+        let problems = writer.check().await.context("failed to check the target")?;
+        for mut object in writer.stored {
+            if let Some(reason) = object.unfinished {
+                object.result.outcome = TransferOutcome::Failed;
+                object.result.add_detail(&reason);
+            }
+            writer.results.push(object.result);
+        }
+        Ok(TransferReport { results: writer.results, problems })
+    })
+}
+
 /// An object that the target has now.
 struct StoredObject {
+    /// The object of the plan.
+    desired: Value,
     path: String,
-    /// The metadata in the target.
-    metadata: Value,
+    uid: Value,
+    has_status_subresource: bool,
+    /// The reason why it still lacks its owners, its status or its field managers.
+    unfinished: Option<String>,
     result: TransferResult,
 }
 
-/// Creates `objects`, and returns one result for each. Existing objects stay as they are, so it can be repeated.
-pub fn create_all<'a>(
+struct Writer<'a> {
     target: &'a KubernetesClient,
-    objects: &'a [Value],
-) -> BoxFuture<'a, Result<Vec<TransferResult>>> {
-    Box::pin(async move {
-        let mut stored = Vec::new();
-        let mut results = Vec::new();
-        for current in 0..=LAST_STAGE {
-            if current == LAST_STAGE {
-                // The webhooks that follow may reject these patches until their servers run.
-                connect_owners(target, &mut stored).await;
-            }
+    stored: Vec<StoredObject>,
+    /// The results of the objects that the target does not have.
+    results: Vec<TransferResult>,
+}
 
-            let mut pending: Vec<&Value> = objects.iter().filter(|object| stage(object) == current).collect();
-            for attempt in 1..=MAX_ATTEMPTS {
-                let discovery = discover(target, &pending).await?;
-                let writes: Vec<_> =
-                    pending.iter().map(|object| create(target, &discovery, object)).collect();
-                let outcomes: Vec<_> = stream::iter(writes).buffered(MAX_CONCURRENT_WRITES).collect().await;
-                for (object, outcome) in std::mem::take(&mut pending).into_iter().zip(outcomes) {
-                    match outcome {
-                        Ok(created) => stored.push(created),
-                        Err(_) if attempt < MAX_ATTEMPTS => pending.push(object),
-                        Err(error) => results.push(TransferResult::new(
-                            object,
+impl Writer<'_> {
+    async fn create_all(&mut self, mut pending: Vec<PlannedObject>) -> Result<()> {
+        for attempt in 1..=MAX_ATTEMPTS {
+            let discovery = self.discover(&pending).await?;
+            let writes: Vec<_> = pending.iter().map(|planned| self.create(&discovery, planned)).collect();
+            let outcomes: Vec<_> = stream::iter(writes).buffered(MAX_CONCURRENT_WRITES).collect().await;
+
+            let mut must_wait = false;
+            for (mut planned, outcome) in std::mem::take(&mut pending).into_iter().zip(outcomes) {
+                match outcome.map_err(|error| format!("{error:#}")) {
+                    Ok(stored) => self.stored.push(stored),
+                    Err(message) if attempt < MAX_ATTEMPTS => {
+                        must_wait |= !give_up_addresses(&mut planned, &message);
+                        pending.push(planned);
+                    }
+                    Err(message) => {
+                        self.results.push(TransferResult::new(
+                            &planned.object,
                             TransferOutcome::Failed,
-                            format!("{error:#}"),
-                        )),
+                            message,
+                        ));
                     }
                 }
+            }
 
-                if pending.is_empty() {
-                    break;
-                }
+            if must_wait {
                 tokio::time::sleep(RETRY_DELAY).await;
             }
         }
+        Ok(())
+    }
 
-        results.extend(stored.into_iter().map(|object| object.result));
-        Ok(results)
-    })
-}
+    /// Returns the target's resource list for each API version of `objects`.
+    async fn discover(&self, objects: &[PlannedObject]) -> Result<HashMap<String, Value>> {
+        let mut lists: HashMap<String, Value> = HashMap::new();
+        for planned in objects {
+            let api_version = text(&planned.object["apiVersion"]);
+            if lists.contains_key(api_version) {
+                continue;
+            }
+            let response = self.target.send(Method::GET, &group_path(api_version), None).await?;
+            // These concern only one API, whose objects are then reported.
+            let list = if matches!(response.code, 404 | 503) { Value::Null } else { response.into_body()? };
+            lists.insert(api_version.to_owned(), list);
+        }
+        Ok(lists)
+    }
 
-/// Returns the target's resource list for each API version of `objects`.
-async fn discover(target: &KubernetesClient, objects: &[&Value]) -> Result<HashMap<String, Value>> {
-    let mut lists: HashMap<String, Value> = HashMap::new();
-    for object in objects {
+    async fn write(&self, method: Method, path: &str, body: &Value) -> Result<ApiResponse> {
+        self.target.send(method, &format!("{path}?fieldManager={FIELD_MANAGER}"), Some(body)).await
+    }
+
+    async fn create(
+        &self,
+        discovery: &HashMap<String, Value>,
+        planned: &PlannedObject,
+    ) -> Result<StoredObject> {
+        let object = &planned.object;
         let api_version = text(&object["apiVersion"]);
-        if lists.contains_key(api_version) {
-            continue;
+        let kind = text(&object["kind"]);
+        let resources = discovery.get(api_version).map(|list| items(&list["resources"])).unwrap_or_default();
+        let resource = resources
+            .iter()
+            .find(|resource| resource["kind"] == kind && !text(&resource["name"]).contains('/'));
+        let resource =
+            resource.with_context(|| format!("the target does not serve {kind} in {api_version}"))?;
+
+        let plural = text(&resource["name"]);
+        let scope = match namespace_of(object) {
+            _ if resource["namespaced"] != true => String::new(),
+            "" => "/namespaces/default".to_owned(),
+            namespace => format!("/namespaces/{}", encode_segment(namespace)),
+        };
+        let collection = format!("{}{scope}/{plural}", group_path(api_version));
+        let path = format!("{collection}/{}", encode_segment(name_of(object)));
+
+        let mut body = object.clone();
+        remove(&mut body, "/metadata", &["managedFields"]);
+        remove(&mut body, "/metadata/annotations", &[OWNERS_ANNOTATION]);
+        let mut marked = body.clone();
+        // A workload always has fields, and its controller would pass the annotation on.
+        if pod_spec(object).is_none() {
+            annotate(&mut marked, UNFINISHED_ANNOTATION, "true");
         }
-        let response = target.send(Method::GET, &group_path(api_version), None).await;
-        let response = response.context("failed to reach the cluster; repeat the import to continue it")?;
-        // These concern only one API, whose objects are then reported.
-        let list = if matches!(response.code, 404 | 503) { Value::Null } else { response.into_body()? };
-        lists.insert(api_version.to_owned(), list);
-    }
-    Ok(lists)
-}
+        let mut response = self.write(Method::POST, &collection, &marked).await?;
 
-async fn create(
-    target: &KubernetesClient,
-    discovery: &HashMap<String, Value>,
-    object: &Value,
-) -> Result<StoredObject> {
-    let (api_version, (kind, namespace, name)) = (text(&object["apiVersion"]), identity(object));
-    let resources = discovery.get(api_version).map(|list| items(&list["resources"])).unwrap_or_default();
-    let resource =
-        resources.iter().find(|resource| resource["kind"] == kind && !text(&resource["name"]).contains('/'));
-    let resource = resource.with_context(|| format!("the cluster does not serve {kind} in {api_version}"))?;
+        let is_in_every_cluster =
+            name_of(object) == "default" && matches!(built_in_kind(object), "Namespace" | "ServiceAccount");
+        let is_merged = response.code == 409 && is_in_every_cluster;
+        if is_merged {
+            // The target's own lack the source's labels and image pull secrets. Their own values may be safeguards.
+            remove_present_fields(&mut body, &self.target.get(&path).await?);
+            response = self.write(Method::PATCH, &path, &body).await?;
+        }
 
-    let namespace = if namespace.is_empty() { "default" } else { namespace };
-    let scope = if resource["namespaced"] == true {
-        format!("/namespaces/{}", encode_segment(namespace))
-    } else {
-        String::new()
-    };
-    let collection = format!("{}{scope}/{}", group_path(api_version), text(&resource["name"]));
-    let path = format!("{collection}/{}", encode_segment(name));
+        // A server can reject an existing object for another reason first, such as its address being taken.
+        let existing = if response.code >= 300 { self.target.get(&path).await.ok() } else { None };
+        let mut result = planned.result.clone();
+        let (current, is_new) = match existing {
+            Some(existing) => (existing, false),
+            None => {
+                response.warnings.iter().for_each(|warning| result.add_detail(warning));
+                (response.into_body()?, !is_merged)
+            }
+        };
 
-    let mut response = target.send(Method::POST, &collection, Some(object)).await?;
-    if response.code == 409
-        && name == "default"
-        && matches!(built_in_kind(object), "Namespace" | "ServiceAccount")
-    {
-        // Every cluster creates these, but without the source's labels and image pull secrets.
-        response = target.send(Method::PATCH, &path, Some(object)).await?;
-    }
-
-    // A server can reject an existing object for another reason first, such as its node port being taken.
-    if response.code >= 300
-        && let Ok(existing) = target.get(&path).await
-    {
-        let result = TransferResult::new(object, TransferOutcome::Exists, "was left unchanged");
-        return Ok(StoredObject { path, metadata: existing["metadata"].clone(), result });
-    }
-
-    let mut notes = std::mem::take(&mut response.warnings);
-    notes.extend(Some(caveat(object).to_owned()).filter(|note| !note.is_empty()));
-    let metadata = response.into_body()?["metadata"].clone();
-    Ok(StoredObject {
-        path,
-        metadata,
-        result: TransferResult::new(object, TransferOutcome::Copied, notes.join("; ")),
-    })
-}
-
-/// Replaces [`OWNERS_ANNOTATION`] with references to the owners' copies.
-async fn connect_owners(target: &KubernetesClient, stored: &mut [StoredObject]) {
-    // Kinds of different groups can have the same name, so the key begins with the path of the group.
-    let key = |path: &str, kind: &str, namespace: &str, name: &str| {
-        let group = path.strip_prefix("/apis/").and_then(|rest| rest.split('/').next()).unwrap_or_default();
-        format!("{group}/{kind}/{namespace}/{name}")
-    };
-
-    let uids: HashMap<String, Value> = stored
-        .iter()
-        .map(|StoredObject { path, metadata, result }| {
-            (key(path, &result.kind, &result.namespace, &result.name), metadata["uid"].clone())
+        let is_ours = |entry: &Value| entry["manager"] == FIELD_MANAGER;
+        let is_unfinished = is_new || list_at(&current, "metadata.managedFields").iter().any(is_ours);
+        if !is_unfinished {
+            let detail = if is_merged { "" } else { "was left unchanged" };
+            result = TransferResult::new(object, TransferOutcome::Exists, detail);
+        }
+        Ok(StoredObject {
+            desired: object.clone(),
+            path,
+            uid: current["metadata"]["uid"].clone(),
+            has_status_subresource: resources.iter().any(|other| other["name"] == format!("{plural}/status")),
+            unfinished: is_unfinished.then(String::new),
+            result,
         })
-        .collect();
+    }
 
-    for StoredObject { path, metadata, result } in stored {
-        let Ok(owners) =
-            serde_json::from_str::<Vec<Value>>(text(&metadata["annotations"][OWNERS_ANNOTATION]))
-        else {
-            continue;
-        };
+    /// Finishes the objects whose owners exist by now.
+    async fn finish_all(&mut self) {
+        let uids: HashMap<ObjectKey, &Value> =
+            self.stored.iter().map(|object| (ObjectKey::of(&object.desired), &object.uid)).collect();
+        let unfinished = self.stored.iter().filter(|object| object.unfinished.is_some());
+        let writes: Vec<_> = unfinished.map(|object| self.finish(object, &uids)).collect();
+        let outcomes: Vec<_> = stream::iter(writes).buffered(MAX_CONCURRENT_WRITES).collect().await;
 
-        let mut references = items(&metadata["ownerReferences"]).to_vec();
-        let mut is_complete = true;
-        let is_adopted = !references.is_empty();
-        for mut owner in owners.into_iter().filter(|_| !is_adopted) {
-            let group = group_path(text(&owner["apiVersion"]));
-            let find = |namespace: &str| key(&group, text(&owner["kind"]), namespace, text(&owner["name"]));
-            match uids.get(&find(&result.namespace)).or(uids.get(&find(""))) {
-                Some(uid) => {
-                    owner["uid"] = uid.clone();
-                    references.push(owner);
-                }
-                None => is_complete = false,
-            }
+        let unfinished = self.stored.iter_mut().filter(|object| object.unfinished.is_some());
+        for (object, outcome) in unfinished.zip(outcomes) {
+            object.unfinished = outcome.err().map(|error| format!("{error:#}"));
+        }
+    }
+
+    /// Gives a copy the status, the owners and the field managers of its original.
+    async fn finish(&self, object: &StoredObject, uids: &HashMap<ObjectKey, &Value>) -> Result<()> {
+        let StoredObject { desired, path, uid, .. } = object;
+        if object.has_status_subresource && desired["status"].is_object() {
+            let patch = json!({"status": desired["status"]});
+            let response = self.write(Method::PATCH, &format!("{path}/status"), &patch).await;
+            response.and_then(ApiResponse::into_body).context("has no status")?;
         }
 
-        let note = if is_complete {
-            let patch = json!({"metadata": {"ownerReferences": references, "annotations": {OWNERS_ANNOTATION: null}}});
-            match target
-                .send(Method::PATCH, path, Some(&patch))
-                .await
-                .and_then(|response| response.into_body())
-            {
-                Ok(_) => continue,
-                Err(error) => format!("has no owner: {error:#}"),
+        let mut owners = owners_of(desired);
+        for owner in &mut owners {
+            let [namespaced, global] = ObjectKey::of_owner(owner, namespace_of(desired));
+            let uid = uids.get(&namespaced).or(uids.get(&global));
+            let uid = uid.with_context(|| format!("lacks its owner {} {}", global.kind, global.name))?;
+            set(owner, "", "uid", (*uid).clone());
+        }
+        let current = match owners.is_empty() {
+            true => self.target.get(path).await?,
+            false => {
+                let patch = json!({"metadata": {"uid": uid, "ownerReferences": owners}});
+                let response = self.write(Method::PATCH, path, &patch).await;
+                response.and_then(ApiResponse::into_body).context("has no owner")?
             }
-        } else {
-            "has no owner, because that was not copied".to_owned()
         };
-        result.detail = if result.detail.is_empty() { note } else { format!("{}; {note}", result.detail) };
+
+        let managers = field_managers(desired, &current);
+        let annotations = json!({UNFINISHED_ANNOTATION: null});
+        let patch = json!({"metadata": {"uid": uid, "managedFields": managers, "annotations": annotations}});
+        let response = self.write(Method::PATCH, path, &patch).await;
+        response.and_then(ApiResponse::into_body).context("has other field managers than at the source")?;
+        Ok(())
     }
+
+    /// Returns the objects that can be created without breaking the target. The others are reported as waiting.
+    async fn wait_for_servers(
+        &mut self,
+        objects: Vec<PlannedObject>,
+        timeout: Duration,
+    ) -> Vec<PlannedObject> {
+        let needs_server = objects.iter().any(|planned| !required_services(&planned.object).is_empty());
+        let can_start = needs_server && has_ready_node(self.target).await;
+        let deadline = Instant::now() + if can_start { timeout } else { Duration::ZERO };
+
+        let mut ready = Vec::new();
+        'objects: for planned in objects {
+            for service in required_services(&planned.object) {
+                while !is_service_ready(self.target, &service).await {
+                    if Instant::now() >= deadline {
+                        let reason = format!(
+                            "would break the target, because {service} has no ready endpoint; repeat the command \
+                             once its pods run"
+                        );
+                        self.results.push(TransferResult::new(
+                            &planned.object,
+                            TransferOutcome::Waiting,
+                            reason,
+                        ));
+                        continue 'objects;
+                    }
+                    tokio::time::sleep(RETRY_DELAY).await;
+                }
+            }
+            ready.push(planned);
+        }
+        ready
+    }
+
+    /// Returns the path of one object of each built-in kind.
+    fn sample_paths(&self) -> Vec<&str> {
+        let samples = self.stored.iter().map(|object| (built_in_kind(&object.desired), object.path.as_str()));
+        let samples: BTreeMap<&str, &str> = samples.filter(|(kind, _)| !kind.is_empty()).collect();
+        samples.into_values().collect()
+    }
+
+    /// Checks the target, and deletes the new webhooks and aggregated APIs that break it. Returns what is still wrong.
+    async fn check(&mut self) -> Result<Vec<String>> {
+        let namespaces = self.stored.iter().filter(|object| built_in_kind(&object.desired) == "Namespace");
+        let namespaces = namespaces.map(|object| name_of(&object.desired)).filter(|name| *name != "default");
+        let namespaces: Vec<String> = std::iter::once("default")
+            .chain(namespaces)
+            .take(MAX_CHECKED_NAMESPACES)
+            .map(Into::into)
+            .collect();
+        let namespaces: Vec<&str> = namespaces.iter().map(String::as_str).collect();
+
+        // A server needs a moment to notice a new extension, or to find that it works.
+        let is_new_extension = |object: &StoredObject| {
+            object.result.outcome == TransferOutcome::Copied
+                && Stage::of(&object.desired) == Stage::Extensions
+        };
+        let mut must_wait = self.stored.iter().any(is_new_extension);
+        let mut failed_attempts = 0;
+        loop {
+            if must_wait {
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+            let problems = find_problems(self.target, &namespaces, &self.sample_paths()).await?;
+            failed_attempts += 1;
+            must_wait = true;
+            if problems.is_empty() {
+                return Ok(problems);
+            } else if failed_attempts < MAX_ATTEMPTS {
+                continue;
+            }
+
+            let culprit = self.stored.iter().enumerate().find_map(|(position, object)| {
+                let problem = problems.iter().find(|problem| is_cause_of(&object.desired, problem))?;
+                is_new_extension(object).then_some((position, problem))
+            });
+            let Some((position, problem)) = culprit else { return Ok(problems) };
+
+            let object = self.stored.remove(position);
+            let options = json!({"preconditions": {"uid": object.uid}});
+            self.target.send(Method::DELETE, &object.path, Some(&options)).await?.into_body()?;
+            let reason = format!("was deleted again, because {problem}");
+            self.results.push(TransferResult::new(&object.desired, TransferOutcome::Failed, reason));
+        }
+    }
+}
+
+/// Removes the fields from `patch` for which `existing` has a value.
+fn remove_present_fields(patch: &mut Value, existing: &Value) {
+    let Value::Object(fields) = patch else { return };
+    fields.retain(|name, value| {
+        remove_present_fields(value, &existing[name]);
+        existing[name].is_null() || value.as_object().is_some_and(|rest| !rest.is_empty())
+    });
+}
+
+/// Returns true if the message `problem` names a webhook or the API of `object`.
+fn is_cause_of(object: &Value, problem: &str) -> bool {
+    let api_version = format!(" {}/{} ", str_at(object, "spec.group"), str_at(object, "spec.version"));
+    let is_named = |webhook: &Value| problem.contains(&format!("webhook {}", webhook["name"]));
+    (built_in_kind(object) == "APIService" && problem.contains(&api_version))
+        || admission_webhooks(object).iter().any(is_named)
+}
+
+/// Returns the `managedFields` of the original, and those that others have added to the `current` copy since.
+fn field_managers(original: &Value, current: &Value) -> Vec<Value> {
+    let identity = |entry: &Value| ["manager", "operation", "subresource"].map(|field| entry[field].clone());
+    let current = list_at(current, "metadata.managedFields");
+    let mut entries: Vec<Value> = list_at(original, "metadata.managedFields").to_vec();
+    for entry in current {
+        if !entries.iter().any(|known| identity(known) == identity(entry)) {
+            entries.push(entry.clone());
+        }
+    }
+
+    entries.retain(|entry| entry["manager"] != FIELD_MANAGER);
+    // An empty list would leave the field unchanged.
+    if entries.is_empty() { vec![json!({})] } else { entries }
+}
+
+/// Removes the addresses or ports of a Service that the target has refused with `message`. Returns true if it had any.
+fn give_up_addresses(planned: &mut PlannedObject, message: &str) -> bool {
+    let service = &mut planned.object;
+    if built_in_kind(service) != "Service" {
+        return false;
+    }
+
+    let before = service.clone();
+    let mut note = "";
+    if message.contains("spec.clusterIP") || message.contains("spec.ipFamil") {
+        remove(service, "/spec", &["clusterIPs", "ipFamilies"]);
+        if service["spec"]["clusterIP"] != "None" {
+            remove(service, "/spec", &["clusterIP"]);
+            note = "has a new cluster IP, because its own is taken or outside the target's range";
+        }
+    } else if message.contains("odePort") {
+        remove(service, "/spec", &["healthCheckNodePort"]);
+        items_mut(service, "/spec/ports").for_each(|port| remove(port, "", &["nodePort"]));
+        note = "has new node ports, because one of its own is taken or outside the target's range";
+    }
+
+    let has_changed = *service != before;
+    if has_changed {
+        planned.result.add_detail(note);
+    }
+    has_changed
 }

@@ -43,6 +43,9 @@ const WIREFILTER: RequiredPackage = ("/usr/bin/wirefilter", "vde-wirefilter");
 /// The guide's additions for this server are for this version (`docs/operations/versioning.md`).
 const SEAWEEDFS: &str = "seaweedfs=4.18";
 
+/// The stock control plane that applications are moved from and to. conda-forge has no newer versions.
+const CONTROL_PLANE: &str = "kubernetes-server=1.34.3 etcd=3.4.16";
+
 /// The libraries of HAProxy and PgBouncer that a minimal Debian lacks.
 const SERVER_LIBRARIES: &[RequiredPackage] = &[
     ("/usr/share/doc/liblua5.3-0", "liblua5.3-0"),
@@ -63,6 +66,11 @@ pub fn extract_servers(target: &Path) -> Result<()> {
 /// Puts `weed` in `target/tools/seaweedfs/bin`. Unlike moto, this S3 server enforces permissions.
 pub fn install_seaweedfs(target: &Path) -> Result<()> {
     tools::from_conda(target, "seaweedfs", SEAWEEDFS).map(drop)
+}
+
+/// Puts `etcd`, `kube-apiserver` and `kube-controller-manager` in `target/tools/control-plane/bin`.
+pub fn install_control_plane(target: &Path) -> Result<()> {
+    tools::from_conda(target, "control-plane", CONTROL_PLANE).map(drop)
 }
 
 pub fn install_java() -> Result<()> {

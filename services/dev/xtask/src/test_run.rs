@@ -245,6 +245,7 @@ pub fn install_tools(tier: TestTier, node: &console::Node) -> Result<()> {
         packages::extract_servers(&target)?;
         console::install_azurite(&root()?, node)?;
         packages::install_seaweedfs(&target)?;
+        packages::install_control_plane(&target)?;
         python::aiosmtpd(&target)?;
         python::focus_validator(&target)?;
         python::kubernetes(&target)?;

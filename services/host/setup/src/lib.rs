@@ -2,7 +2,7 @@
 //!
 //! [`init`] creates a fleet and [`join`] enrolls a member; both may install a systemd service. [`recover`] restores
 //! the manager's database, and [`cell_store`] inspects or repairs the store of a cell. [`fleet_key`] edits the fleet
-//! key's file, which a running manager reads again.
+//! key's file, which a running manager reads again. [`export`] writes a cluster's objects to a file, from its backup.
 //!
 //! Not here: running a role (`host-roles`), the systemd units (`host-installer`), and nodes (`host-node`).
 
@@ -10,6 +10,8 @@
 #![deny(clippy::print_stdout, clippy::print_stderr)]
 
 pub mod cell_store;
+pub mod export;
+mod fleet_backup;
 pub mod fleet_key;
 pub mod init;
 pub mod join;

@@ -176,6 +176,10 @@ async fn run(cli: Cli, version: &'static str, confinement: Confinement) -> Resul
             ..
         })) => recover::take_over(config).await,
         CliCommand::Client(ClientCommand::Fleet(ClientArgs {
+            verb: FleetCommand::Recovery(FleetRecoveryCommand::Export(args)),
+            ..
+        })) => host_setup::export::run(args).await,
+        CliCommand::Client(ClientCommand::Fleet(ClientArgs {
             verb: FleetCommand::Key(FleetKeyCommand::Add(args)),
             ..
         })) => host_setup::fleet_key::add(&args.key_file),

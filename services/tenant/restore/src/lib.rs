@@ -32,7 +32,7 @@ use store_mvcc::{
 };
 
 pub use deletions::{DeletionStart, DeletionTracker};
-pub use rules::{is_backed_up, is_essential, is_viewable};
+pub use rules::{is_backed_up, is_essential, is_internal, is_viewable};
 pub use undelete::{
     UndeleteError, check_undelete, finish_undelete, is_live, object_key, resource_of, undelete,
 };

@@ -37,7 +37,7 @@ pub fn is_essential(collection: &str) -> bool {
 }
 
 /// Returns true for the collections that the API does not expose.
-fn is_internal(collection: &str) -> bool {
+pub fn is_internal(collection: &str) -> bool {
     collection.starts_with('_')
 }
 

@@ -87,15 +87,23 @@ pub enum ClusterCommand {
     Upgrade(super::cluster_upgrade::ClusterUpgradeCommand),
     /// Copy the objects of any Kubernetes cluster into a cluster
     ///
-    /// The command reports what could not be carried over.
+    /// It leaves out the machinery of the source's provider, and says what will not work before it writes.
     #[command(after_help = examples(&[
         "roadstead cluster import prod --from old.kubeconfig --dry-run",
-        "roadstead cluster import prod --from old.kubeconfig",
+        "roadstead cluster import prod --from old.kubeconfig --storage-class gp3=cloud",
     ]))]
     Import(super::transfer::ImportArgs),
-    /// Write a cluster's objects, with its Secrets, as YAML
+    /// Write one revision of a cluster, with its Secrets, as YAML
     #[command(after_help = examples(&["roadstead cluster export prod --to prod.yaml"]))]
     Export(super::transfer::ExportArgs),
+    /// Load an export into any Kubernetes cluster
+    ///
+    /// It needs no fleet, and changes nothing at the source. Claims are not bound to the source's volumes.
+    #[command(after_help = examples(&[
+        "roadstead cluster load --from prod.yaml --to new.kubeconfig --dry-run",
+        "roadstead cluster load --from prod.yaml --to new.kubeconfig --storage-class cloud=gp3",
+    ]))]
+    Load(super::transfer::LoadArgs),
     /// Rotate a cluster's CA or service account key
     #[command(subcommand)]
     Rotation(super::key_rotation::ClusterRotationCommand),

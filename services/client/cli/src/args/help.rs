@@ -41,7 +41,7 @@ const SECTIONS: &[(&str, &[Section])] = &[
             ("Kubernetes version", &["versions", "upgrade", "rollback"]),
             (
                 "Backups and copies",
-                &["restore-points", "restore", "fork", "recover", "import", "export", "receipt"],
+                &["restore-points", "restore", "fork", "recover", "import", "export", "load", "receipt"],
             ),
             ("Credentials", &["kubeconfig", "token", "rotation"]),
             (
@@ -74,6 +74,7 @@ const SECTIONS: &[(&str, &[Section])] = &[
                     "recover",
                     "take-over",
                     "choose-disk",
+                    "export",
                 ],
             ),
             ("Data safety", &["brake", "safeguard", "confirm-clock"]),

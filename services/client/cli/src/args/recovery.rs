@@ -2,9 +2,11 @@
 
 use std::path::PathBuf;
 
-use base_ids::FleetId;
+use base_ids::{FleetId, Slug};
 use clap::{Args, Subcommand};
+use fleet_model::ClusterRef;
 
+use super::transfer::ExportFileArgs;
 use super::{OutputArgs, examples};
 
 #[derive(Debug, Subcommand)]
@@ -45,6 +47,33 @@ pub enum FleetRecoveryCommand {
     /// lost, and asks. The other cells keep running.
     #[command(after_help = examples(&["roadstead fleet recover-quorum --dry-run", "roadstead fleet recover-quorum"]))]
     RecoverQuorum(ConfirmArgs),
+    /// Write a cluster's objects to a file, from its backup
+    ///
+    /// It needs only the configuration file, the fleet key and read access to the bucket. No member has to run. The file
+    /// is like that of `roadstead cluster export`, and contains the cluster's Secrets.
+    #[command(after_help = examples(&["roadstead fleet export --cluster shop --org acme --to shop.yaml"]))]
+    Export(FleetExportArgs),
+}
+
+#[derive(Debug, Args)]
+pub struct FleetExportArgs {
+    /// Name or ID of the cluster
+    #[arg(long, value_name = "CLUSTER")]
+    pub cluster: ClusterRef,
+    /// Name of the cluster's organization. It is needed if several organizations have a cluster of that name
+    #[arg(long)]
+    pub org: Option<Slug>,
+    #[command(flatten)]
+    pub file: ExportFileArgs,
+    /// The manager's configuration file
+    #[arg(long, value_name = "FILE", default_value = "/etc/roadstead/manager.yaml")]
+    pub config: PathBuf,
+    /// The key file of the clusters' backups in a directory, in place of `backup.keyFile`
+    #[arg(long, value_name = "FILE")]
+    pub backup_key: Option<PathBuf>,
+    /// The cluster's fleet, if the bucket has backups of several
+    #[arg(long, value_name = "ID")]
+    pub fleet_id: Option<FleetId>,
 }
 
 #[derive(Debug, Args)]

@@ -109,6 +109,11 @@ fn warn_if_quarantined(cluster: &Cluster) {
 }
 
 pub async fn cluster(connection: &ConnectionArgs, command: ClusterCommand) -> Result<()> {
+    // The fleet may be gone by the time that its export is loaded.
+    if let ClusterCommand::Load(args) = command {
+        return super::transfer::load(args).await;
+    }
+
     let fleet = connect(connection)?;
     let client = &fleet.client;
 
@@ -144,6 +149,7 @@ pub async fn cluster(connection: &ConnectionArgs, command: ClusterCommand) -> Re
         ClusterCommand::Update(args) => update(&fleet, args).await,
         ClusterCommand::Import(args) => super::transfer::import(&fleet, args).await,
         ClusterCommand::Export(args) => super::transfer::export(&fleet, args).await,
+        ClusterCommand::Load(args) => super::transfer::load(args).await,
         ClusterCommand::Settings(command) => super::settings::run(&fleet, command).await,
         ClusterCommand::Rotation(command) => super::key_rotation::run(&fleet, command).await,
         ClusterCommand::Upgrade(command) => super::cluster_upgrade::run(&fleet, command).await,

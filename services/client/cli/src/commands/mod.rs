@@ -57,6 +57,8 @@ mod wait;
 mod webhooks;
 mod zones;
 
+pub use transfer::write_export;
+
 use std::net::IpAddr;
 use std::path::Path;
 

@@ -1,6 +1,6 @@
 //! The commands for the manager's backups and for disaster recovery.
 //!
-//! Not here: `fleet recover`, which works without a manager (`host-setup`).
+//! Not here: `fleet recover` and `fleet export`, which work without a manager (`host-setup`).
 
 use std::time::{Duration, Instant};
 
@@ -36,7 +36,9 @@ const CLUSTER_COLUMNS: TableColumns<RecoveringCluster> = TableColumns {
 
 pub async fn run(connection: &ConnectionArgs, verb: FleetRecoveryCommand) -> Result<()> {
     match verb {
-        FleetRecoveryCommand::Recover(_) | FleetRecoveryCommand::TakeOver { .. } => Err(needs_server()),
+        FleetRecoveryCommand::Recover(_)
+        | FleetRecoveryCommand::TakeOver { .. }
+        | FleetRecoveryCommand::Export(_) => Err(needs_server()),
         FleetRecoveryCommand::Backup(output_args) => {
             print_one(output_args.output, &back_up(&connect(connection)?.client).await?, &BACKUP_COLUMNS)
         }

@@ -1,21 +1,24 @@
-//! `roadstead cluster import` and `roadstead cluster export`.
+//! `roadstead cluster import`, `export` and `load`.
 //!
-//! Both run only on the user's machine, and talk to the API servers directly.
+//! They run only on the user's machine, and talk to the API servers directly.
 //!
 //! Not here: which objects are copied, and in which order. That is in `client_transfer`.
 
+use std::collections::HashSet;
+use std::io::IsTerminal;
 use std::path::Path;
 
 use anyhow::{Context, Result, bail, ensure};
 use client_transfer::{
-    KubernetesClient, TransferOutcome, TransferResult, caveat, create_all, read_all, select,
+    KubernetesClient, PlanOptions, SourceObjects, TargetFacts, TransferOutcome, TransferResult, read_all,
 };
 use fleet_model::CreateKubeconfig;
 use serde_json::{Value, json};
 
 use super::FleetSession;
+use super::confirm::confirm;
 use crate::args::ClusterSelection;
-use crate::args::transfer::{ExportArgs, ImportArgs};
+use crate::args::transfer::{ExportArgs, ExportFileArgs, ImportArgs, LoadArgs, TransferArgs};
 use crate::output::{TableColumns, print, print_raw, print_stderr, sanitize};
 
 /// Long enough for a cluster with a million objects.
@@ -34,46 +37,108 @@ const RESULT_COLUMNS: TableColumns<TransferResult> = TableColumns {
 };
 
 pub(super) async fn import(fleet: &FleetSession, args: ImportArgs) -> Result<()> {
-    let from = args.from.display();
-    let content = std::fs::read(&args.from).with_context(|| format!("failed to read {from}"))?;
-    let file = api_wire::yaml::read(&content).with_context(|| format!("{from} is not YAML"))?.value;
-
-    let (objects, mut results) = if file["kind"] == "List" {
-        // The export has already decided about kube-system.
-        select(file["items"].as_array().cloned().unwrap_or_default(), true)
-    } else {
-        let directory = args.from.parent().unwrap_or(Path::new("."));
-        let source = KubernetesClient::connect(&file, args.from_context.as_deref(), directory).await;
-        read_all(&source.with_context(|| format!("cannot use {from}"))?, args.include_kube_system).await?
-    };
-
+    let file = read_yaml(&args.from)?;
     let target = connect(fleet, &args.target).await?;
-    if args.dry_run {
-        let planned = |object: &Value| TransferResult::new(object, TransferOutcome::Copied, caveat(object));
-        results.extend(objects.iter().map(planned));
-    } else {
-        results.extend(create_all(&target, &objects).await?);
+
+    let is_export = file["kind"] == "List";
+    ensure!(
+        is_export || file["contexts"].is_array(),
+        "{} is neither a kubeconfig nor a file from `roadstead cluster export`",
+        args.from.display()
+    );
+    let source = match is_export {
+        true => export_contents(file, &args.from)?,
+        false => read_all(&connect_to(&file, args.from_context.as_deref(), &args.from).await?).await?,
+    };
+    if !is_export && source.revision.is_none() {
+        print_stderr("warning: the source changes too fast, so its objects are not all from the same moment");
     }
 
-    let report = json!({"items": results});
-    let outcome = summarize(&results);
-    results.retain(|result| !result.detail.is_empty());
-    print(args.output_args.output, &report, &results, &RESULT_COLUMNS)?;
-    if args.dry_run {
-        print_stderr("this was a dry run, so nothing was copied");
+    // An export has already decided about kube-system.
+    let options =
+        PlanOptions { include_kube_system: is_export || args.include_kube_system, ..PlanOptions::default() };
+    transfer(source, &target, options, args.transfer).await
+}
+
+pub(super) async fn load(args: LoadArgs) -> Result<()> {
+    let source = export_contents(read_yaml(&args.from)?, &args.from)?;
+    let target = connect_to(&read_yaml(&args.to)?, args.to_context.as_deref(), &args.to).await?;
+    let options = PlanOptions { include_kube_system: true, with_volumes: true, ..PlanOptions::default() };
+    transfer(source, &target, options, args.transfer).await
+}
+
+/// Shows the plan, writes it, and shows the results that differ from it.
+async fn transfer(
+    source: SourceObjects,
+    target: &KubernetesClient,
+    options: PlanOptions,
+    args: TransferArgs,
+) -> Result<()> {
+    let output = args.output_args.output;
+    let options = PlanOptions { storage_classes: args.storage_class.into_iter().collect(), ..options };
+    let plan = client_transfer::plan(source.objects, &TargetFacts::read(target).await?, &options)?;
+    let expected = [source.failures.clone(), plan.results()].concat();
+    let findings: Vec<TransferResult> =
+        expected.iter().filter(|result| !result.detail.is_empty()).cloned().collect();
+
+    if args.confirm.dry_run {
+        print(output, &json!({"items": expected}), &findings, &RESULT_COLUMNS)?;
+        print_stderr("This was a dry run, so nothing was copied. The target has not validated the objects.");
+        return summarize(&expected);
     }
+
+    if !output.is_table() {
+        print_details(&findings);
+    } else if !findings.is_empty() {
+        print(output, &(), &findings, &RESULT_COLUMNS)?;
+    }
+    if !findings.is_empty() && std::io::stdin().is_terminal() {
+        confirm(&args.confirm, "copy the objects")?;
+    }
+
+    let report = client_transfer::apply(target, plan, args.timeout).await?;
+    let results = [source.failures, report.results].concat();
+    let shown: HashSet<&TransferResult> = findings.iter().collect();
+    let news: Vec<TransferResult> = results
+        .iter()
+        .filter(|result| !result.detail.is_empty() && !shown.contains(result))
+        .cloned()
+        .collect();
+    if output.is_table() && !news.is_empty() {
+        print_stderr("These results differ from the plan:");
+    }
+    if !output.is_table() || !news.is_empty() {
+        print(output, &json!({"items": results, "problems": report.problems}), &news, &RESULT_COLUMNS)?;
+    }
+
+    let outcome = summarize(&results);
+    if !report.problems.is_empty() {
+        bail!("the target does not work: {}", sanitize(&report.problems.join("; ")));
+    }
+    print_stderr("The target accepts writes and serves discovery.");
     outcome
 }
 
 pub(super) async fn export(fleet: &FleetSession, args: ExportArgs) -> Result<()> {
-    let source = connect(fleet, &args.target).await?;
-    let (objects, mut results) = read_all(&source, args.include_kube_system).await?;
-    for result in results.iter().filter(|result| !result.detail.is_empty()) {
-        let TransferResult { kind, name, outcome, detail, .. } = result;
-        print_stderr(&sanitize(&format!("{} {kind} {name}: {detail}", outcome.as_str())));
-    }
-    results.extend(objects.iter().map(|object| TransferResult::new(object, TransferOutcome::Copied, "")));
-    let yaml = api_wire::yaml::from_json(&json!({"apiVersion": "v1", "kind": "List", "items": objects}));
+    let source = read_all(&connect(fleet, &args.target).await?).await?;
+    print_details(&source.failures);
+    ensure!(source.failures.is_empty(), "nothing was exported, because some resources cannot be read");
+
+    let revision = source.revision.context(
+        "the cluster changes too fast to be read at one revision; try again, or export a fork of it",
+    )?;
+    write_export(source.objects, revision, &args.file)
+}
+
+/// Writes the export of a cluster whose API objects at `revision` are `objects`, and prints what it leaves out.
+///
+/// # Errors
+/// Fails if the file cannot be written.
+pub fn write_export(objects: Vec<Value>, revision: u64, args: &ExportFileArgs) -> Result<()> {
+    let (list, results) = client_transfer::export(objects, revision, args.include_kube_system);
+    print_details(&results);
+
+    let yaml = api_wire::yaml::from_json(&list);
     match &args.to {
         Some(file) => {
             // The file is replaced by a rename, which must not happen to a device such as /dev/stdout.
@@ -83,22 +148,63 @@ pub(super) async fn export(fleet: &FleetSession, args: ExportArgs) -> Result<()>
         }
         None => print_raw(&yaml)?,
     }
+
+    print_stderr(&format!("Exported revision {revision}. The export contains the cluster's Secrets."));
     summarize(&results)
 }
 
-/// Prints the number of objects with each outcome, and fails if any has failed.
+/// Prints the results that need attention to standard error.
+fn print_details(results: &[TransferResult]) {
+    for TransferResult { kind, namespace, name, outcome, detail } in results {
+        if !detail.is_empty() {
+            let separator = if namespace.is_empty() { "" } else { "/" };
+            print_stderr(&sanitize(&format!(
+                "{} {kind} {namespace}{separator}{name}: {detail}",
+                outcome.as_str()
+            )));
+        }
+    }
+}
+
+/// Prints the number of objects with each outcome, and fails if any has failed or is waiting.
 fn summarize(results: &[TransferResult]) -> Result<()> {
-    use TransferOutcome::{Copied, Exists, Failed, Generated, Skipped};
-    let [copied, existing, generated, skipped, failed] = [Copied, Exists, Generated, Skipped, Failed]
-        .map(|outcome| results.iter().filter(|result| result.outcome == outcome).count());
+    use TransferOutcome::{Copied, Exists, Failed, Generated, Skipped, Waiting};
+    let [copied, existing, generated, skipped, waiting, failed] =
+        [Copied, Exists, Generated, Skipped, Waiting, Failed]
+            .map(|outcome| results.iter().filter(|result| result.outcome == outcome).count());
     print_stderr(&format!(
         "{copied} copied, {existing} already there, {generated} generated by every cluster, {skipped} skipped, \
-         {failed} failed"
+         {waiting} waiting, {failed} failed"
     ));
-    if failed > 0 {
-        bail!("the copy is incomplete; correct the failures, and repeat the command");
-    }
+
+    ensure!(failed == 0, "the copy is incomplete; correct the failures, and repeat the command");
+    ensure!(
+        waiting == 0,
+        "the copy is incomplete; repeat the command once the servers of the waiting objects run"
+    );
     Ok(())
+}
+
+fn read_yaml(path: &Path) -> Result<Value> {
+    let content = std::fs::read(path).with_context(|| format!("failed to read {}", path.display()))?;
+    Ok(api_wire::yaml::read(&content).with_context(|| format!("{} is not YAML", path.display()))?.value)
+}
+
+fn export_contents(mut file: Value, path: &Path) -> Result<SourceObjects> {
+    let is_object = |item: &Value| item["kind"].is_string() && item["metadata"]["name"].is_string();
+    match file.get_mut("items").map(Value::take) {
+        Some(Value::Array(objects)) if objects.iter().all(is_object) => {
+            Ok(SourceObjects { objects, ..SourceObjects::default() })
+        }
+        _ => bail!("{} is not a file from `roadstead cluster export`", path.display()),
+    }
+}
+
+/// Connects to any cluster. `path` is the file that contains `kubeconfig`.
+async fn connect_to(kubeconfig: &Value, context: Option<&str>, path: &Path) -> Result<KubernetesClient> {
+    let client =
+        KubernetesClient::connect(kubeconfig, context, path.parent().unwrap_or(Path::new("."))).await;
+    client.with_context(|| format!("cannot use {}", path.display()))
 }
 
 /// Connects to a cluster of the fleet with the caller's own permissions.

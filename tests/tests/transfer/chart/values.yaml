@@ -1,0 +1,4 @@
+size: 1
+webhook:
+  url: ""
+  caBundle: ""
