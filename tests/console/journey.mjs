@@ -220,12 +220,29 @@ function journey({ browser, watched, directory, kubectl }) {
         await button(page, "Fork").click();
         await field(page, "Name").fill("teal");
         await page.getByText("The fork has its own CA").waitFor();
+        await checkbox(page, "Copy the volumes").click();
+        await choose(page, "Delete the fork after", "8 hours");
+        await page.getByText("Let the fork act on the outside world").click();
+        await checkbox(page, "Allow public load balancers").click();
+        await page.getByText("The fork has its own CA").waitFor();
         await checkPage("fork-preview");
         await submitDialog(page, "Fork");
         await clusterOpened(page, "teal");
         await overviewLoaded(page);
+        await page.getByText("This cluster has a time to live").waitFor();
+        await page.getByText("This cluster is confined. Its pods cannot connect to the outside. Change that").waitFor();
         await goTo(page, "Settings", "Network");
         await card(page, "Addresses").getByText("On", { exact: true }).waitFor();
+        await button(page, "Edit Confinement").click();
+        await toggle(page, "Block outbound connections").click();
+        await submitDialog(page, "Save");
+        await card(page, "Confinement").getByText("On", { exact: true }).waitFor({ state: "detached" });
+
+        await link(page, "General").click();
+        await button(page, "Edit Volume snapshots").click();
+        await choose(page, "Take a snapshot every", "6 hours");
+        await submitDialog(page, "Save");
+        await card(page, "Volume snapshots").getByText("6 hours").waitFor();
       },
     ],
     [

@@ -35,7 +35,12 @@ async fn view_fork_and_restore_do_not_revive_revoked_access() -> Result<()> {
     let token = demo.token("robot").await?;
     cli(&fleet, "cluster join-command demo")?;
     demo.api.create("/api/v1/nodes", &named("machine")).await?;
-    demo.api.create(WEBHOOKS, &named("hook")).await?;
+    let mut configuration = named("hook");
+    configuration["webhooks"] = json!([{
+        "name": "hook.example.com", "clientConfig": {"url": "https://hook.example.com"},
+        "admissionReviewVersions": ["v1"], "sideEffects": "None",
+    }]);
+    demo.api.create(WEBHOOKS, &configuration).await?;
     let old_revision = demo.create("old").await?;
     let name: Slug = "demo".parse()?;
     let time = fleet.client()?.restore_point(&name, &name, RestoreTarget::Revision(old_revision)).await?.time;
@@ -177,7 +182,7 @@ async fn previews_warn_and_changes_repair(fleet: &TestFleet, demo: &TestCluster)
     // A fork gets a new claim only on request.
     assert_eq!(
         reasons("cluster fork demo --name trial")?,
-        "VolumeNotForked NewCertificateAuthority WebhookNotForked SecondCopy RunsAgain"
+        "VolumeNotForked NewCertificateAuthority WebhookNotForked OutboundBlocked JobSuspended"
     );
     expect_failure(fleet, "cluster get trial", "no such cluster")?;
     cli(fleet, "cluster fork demo --name trial --replace-lost-volumes")?;

@@ -1,4 +1,5 @@
-//! Tests how images reach local machines: `roadstead image load`, the tutorial, and the name servers for pulls.
+//! Tests how images reach local machines: `roadstead image load`, and the name servers for pulls. It also runs the
+//! commands of the tutorial and of the guide for pull requests.
 
 use std::fs;
 use std::net::UdpSocket;
@@ -7,24 +8,24 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use base_poll::Wait;
 use dev_testkit::{FleetOptions, Kubectl, TestFleet, stdout_of};
 use tempfile::TempDir;
 
 const TIMEOUT: Duration = Duration::from_secs(90);
 
-/// Returns the shell code blocks of the tutorial, without those that set the `PATH` or need Docker.
-fn tutorial_blocks() -> Result<Vec<String>> {
-    let tutorial = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/tutorial.md"))?;
-    let blocks = tutorial.split("```sh\n").skip(1).filter_map(|block| block.split("```").next());
+/// Returns the shell code blocks of a page in `docs`, without those that set the `PATH` or need Docker.
+fn shell_blocks(page: &str) -> Result<Vec<String>> {
+    let text = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs").join(page))?;
+    let blocks = text.split("```sh\n").skip(1).filter_map(|block| block.split("```").next());
     let can_run = |block: &&str| !block.contains("export PATH") && !block.contains("docker build");
     Ok(blocks.filter(can_run).map(str::to_owned).collect())
 }
 
 /// Returns the tutorial's commands that write `hello.tar`, for an image that serves `greeting`.
 fn build_commands(greeting: &str) -> Result<String> {
-    let block = tutorial_blocks()?.into_iter().find(|block| block.contains("manifest.json"));
+    let block = shell_blocks("tutorial.md")?.into_iter().find(|block| block.contains("manifest.json"));
     Ok(block.context("the tutorial builds no image")?.replace("Hello", greeting))
 }
 
@@ -102,6 +103,20 @@ fn a_loaded_image_is_stored_until_its_cluster_is_purged() -> Result<()> {
     let of_blue = stored();
     ensure!(of_blue.len() == 1, "the second load did not replace the first: {of_blue:?}");
 
+    // A fork shares the file, and can be purged by itself.
+    shell.run("roadstead cluster fork blue --name teal")?;
+    Wait::up_to(TIMEOUT).blocking_until(
+        "the fork has the image",
+        || Ok(stored()),
+        |images| images.len() == 2,
+    )?;
+    shell.run("roadstead cluster delete teal --purge --yes")?;
+    Wait::up_to(TIMEOUT).blocking_until(
+        "the fork's image is gone",
+        || Ok(stored()),
+        |images| *images == of_blue,
+    )?;
+
     // A cluster that can still be recovered keeps its images.
     shell.run("roadstead image load hello.tar --cluster demo")?;
     ensure!(stored().len() == 2, "{:?}", stored());
@@ -120,7 +135,7 @@ fn the_tutorial_runs_the_users_own_image() -> Result<()> {
 
 fn follow_tutorial(fleet: &TestFleet) -> Result<()> {
     let shell = UserShell::new(fleet)?;
-    let mut blocks = tutorial_blocks()?;
+    let mut blocks = shell_blocks("tutorial.md")?;
     let clean_up = blocks.pop().context("the tutorial has no commands")?;
 
     // A reader takes a moment between commands, and reads the revision from the history.
@@ -128,13 +143,18 @@ fn follow_tutorial(fleet: &TestFleet) -> Result<()> {
         revision() { roadstead history list service/web -n default | awk 'NR == 2 { print $2 }'; }\n";
     let script = blocks.concat().replace("358", "$(revision)");
     let output = shell.run(&format!("{functions}{script}echo \"restored: $(curl http://$address)\""))?;
-    for expected in ["hello:1 on 2 machines of cluster blog", "+    targetPort: 9090", "restored: Hello"] {
+    for expected in [
+        "hello:1 on 2 machines of cluster blog",
+        "+    targetPort: 9090",
+        "restored: Hello",
+        "before the fork\nonly in blog\nbefore the fork\nonly in trial\n",
+    ] {
         ensure!(output.contains(expected), "{expected:?} is not in {output}");
     }
 
     let start_pod = |kubectl: &Kubectl, name: &str| {
         let options = "--image=hello:1 --image-pull-policy=Never --restart=Never";
-        kubectl.ok(&format!("run {name} {options} -- /busybox cat /index.html"))
+        kubectl.ok(&format!("run {name} {options} -- busybox cat /index.html"))
     };
     let expect_page = |kubectl: &Kubectl, name: &str| {
         start_pod(kubectl, name)?;
@@ -150,6 +170,11 @@ fn follow_tutorial(fleet: &TestFleet) -> Result<()> {
     shell.run("roadstead nodepool resize workers --size 3")?;
     expect_page(&blog, "on-new-machine")?;
 
+    // The fork keeps the build that it started with.
+    let trial = Kubectl::new(&fleet.data().join("trial.kubeconfig"));
+    start_pod(&trial, "forked")?;
+    trial.wait_for_output("logs forked", "Hello", TIMEOUT)?;
+
     // Another cluster has the image only after its own load.
     let demo = fleet.kubectl();
     start_pod(&demo, "foreign")?;
@@ -160,6 +185,35 @@ fn follow_tutorial(fleet: &TestFleet) -> Result<()> {
     // containerd accepts an OCI layout whose index was replaced.
     shell.expect("roadstead image load .roadstead/nodes/node-1/images/demo-2.tar", "demo:2 on 3 machines")?;
     shell.run(&clean_up).map(drop)
+}
+
+#[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
+fn a_developers_job_gives_each_pull_request_a_cluster() -> Result<()> {
+    let fleet = TestFleet::start(FleetOptions { unprivileged: true, ..FleetOptions::default() })?;
+    let shell = UserShell::new(&fleet)?;
+    let blocks = shell_blocks("guides/pull-requests.md")?;
+    let [create_account, deploy, delete, purge] = blocks.as_slice() else {
+        bail!("the guide has other steps")
+    };
+    let source = "export KUBECONFIG=$PWD/shop.kubeconfig";
+    shell.run(&format!("{source}; roadstead cluster create shop --nodes 1 --connect"))?;
+    shell.run(&format!("{source}; kubectl create deployment web --image=web:1\n{create_account}"))?;
+
+    let job = "export ROADSTEAD_SERVER=$(cat .roadstead/manager.url) ROADSTEAD_CA_FILE=$PWD/.roadstead/fleet-ca.pem \
+               ROADSTEAD_TOKEN_FILE=$PWD/ci.token PR=123";
+    let show_image = "kubectl get deployment web -o jsonpath='runs {..image}'";
+    for image in ["web:2", "web:3"] {
+        shell.expect(&format!("{job} IMAGE={image}\n{deploy}{show_image}"), &format!("runs {image}"))?;
+    }
+    shell.expect(&format!("{source}; {show_image}"), "runs web:1")?;
+    let confinement = "pods cannot connect to the outside; load balancers are internal";
+    shell.expect(&format!("{job}; roadstead cluster get pr-123"), confinement)?;
+
+    shell.expect(&format!("{job}\n{delete}! {purge}"), "requires the admin role")?;
+    shell.expect("roadstead cluster list --deleted", "pr-123")?;
+    shell.run(&format!("PR=123\n{purge}"))?;
+    shell.expect("roadstead cluster receipt list", "pr-123")
 }
 
 /// Starts a name server at `address`, for which every name has the address 127.0.0.`host`.

@@ -11,6 +11,7 @@ use anyhow::{Context, Result, ensure};
 use base_ids::Slug;
 use client_rest::ManagerClient;
 use dev_testkit::{FakeIssuer, FleetOptions, Kubectl, TerraformWorkspace, TestFleet, WebhookServer, is_root};
+use fleet_model::confinement::Confinement;
 use fleet_model::{Cluster, ClusterState, MachineState, NodePool};
 use serde_json::{Value, json};
 
@@ -127,6 +128,122 @@ fn replicas_and_deletion_settings_change_in_place() -> Result<()> {
     }
     terraform.ok(&["destroy", "-auto-approve", "-no-color"])?;
     fleet.roadstead(&["cluster", "receipt", "get", &id])?;
+    Ok(())
+}
+
+const SHOP: &str = r#"
+provider "roadstead" {
+  organization = "demo"
+}
+resource "roadstead_cluster" "shop" {
+  name = "shop"
+}
+resource "roadstead_node_pool" "shop" {
+  cluster = roadstead_cluster.shop.id
+  name    = "workers"
+  size    = 1
+}
+"#;
+
+const POD_WITH_VOLUME: &str = r#"
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata: {name: data}
+spec: {storageClassName: cloud, accessModes: [ReadWriteOnce], resources: {requests: {storage: 32Mi}}}
+---
+apiVersion: v1
+kind: Pod
+metadata: {name: db}
+spec:
+  volumes: [{name: data, persistentVolumeClaim: {claimName: data}}]
+  containers: [{name: db, image: "roadstead.local/demo:1", volumeMounts: [{name: data, mountPath: /data}]}]
+"#;
+
+#[test]
+#[ignore = "needs root and Terraform; run `cargo xtask test --system`"]
+fn the_guides_fork_runs_with_the_sources_data() -> Result<()> {
+    let guide = include_str!("../../docs/guides/terraform.md");
+    let mut blocks = guide.split("```terraform\n").filter_map(|block| block.split("```").next());
+    let fork = blocks.find(|block| block.contains("fork_with_volumes")).context("the guide has no fork")?;
+
+    let fleet = TestFleet::start(FleetOptions { nodes: 1, ..FleetOptions::default() })?;
+    let mut terraform = TerraformWorkspace::new(&TerraformWorkspace::provider()?)?;
+    terraform.set_env("ROADSTEAD_DATA", &fleet.data().display().to_string());
+    let kubectl = |cluster: &str| {
+        let file = fleet.data().join(format!("{cluster}.kubeconfig"));
+        std::fs::write(&file, fleet.roadstead(&["cluster", "kubeconfig", cluster, "--certificate"])?)?;
+        anyhow::Ok(Kubectl::new(&file))
+    };
+
+    terraform.write(SHOP)?;
+    terraform.init()?;
+    terraform.apply()?;
+    let shop = kubectl("shop")?;
+    shop.ok_with(&["apply", "-f", "-"], POD_WITH_VOLUME)?;
+    shop.wait_for_output("get pod db", "Running", TIMEOUT)?;
+    shop.ok_with(&["exec", "db", "--", "sh", "-c", "echo precious > /data/row"], "")?;
+
+    terraform.write(&format!("{SHOP}{fork}"))?;
+    terraform.apply()?;
+    let state = terraform.state()?;
+    let copy = &state["data.roadstead_cluster_volumes.staging"]["items"][0];
+    assert_eq!(copy["state"], "ready", "the creation did not wait");
+    assert_eq!(state["roadstead_node_pool.staging"]["zones"], json!([copy["zone"]]));
+    kubectl("staging")?.wait_for_output("exec db -- cat /data/row", "precious", TIMEOUT)?;
+    assert_eq!(terraform.plan()?, Vec::<String>::new());
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs Terraform; run `cargo xtask test --system`"]
+fn only_an_explicit_argument_lifts_a_forks_confinement() -> Result<()> {
+    let fleet = TestFleet::start(FleetOptions::default())?;
+    let mut terraform = TerraformWorkspace::new(&TerraformWorkspace::provider()?)?;
+    terraform.set_env("ROADSTEAD_DATA", &fleet.data().display().to_string());
+    let fork = r#"
+provider "roadstead" {
+  organization = "demo"
+}
+resource "roadstead_cluster" "fork" {
+  name              = "fork"
+  fork_source       = "demo"
+  fork_with_volumes = true
+}
+"#;
+    let with_settings = |arguments: &str| {
+        let header =
+            "resource \"roadstead_cluster_settings\" \"fork\" {\n cluster = roadstead_cluster.fork.id";
+        format!("{fork}{header}\n {arguments}\n}}\n")
+    };
+    terraform.write(fork)?;
+    terraform.init()?;
+
+    let lifted = "confinement = { block_outbound = false, internal_load_balancers = true, allow_unconfined_pods = false }";
+    for (configuration, block_outbound, interval_seconds) in [
+        (with_settings(""), true, None),
+        (with_settings("volume_snapshots = { interval_seconds = 3600 }"), true, Some(3600)),
+        (fork.to_owned(), true, None),
+        (with_settings(lifted), false, None),
+        (with_settings("volume_snapshots = { before_deletion = false }"), false, None),
+    ] {
+        terraform.write(&configuration)?;
+        terraform.apply()?;
+        assert_eq!(terraform.plan()?, Vec::<String>::new(), "{configuration}");
+
+        let cluster: Cluster =
+            serde_json::from_str(&fleet.roadstead(&["cluster", "get", "fork", "-o", "json"])?)?;
+        let expected =
+            Confinement { block_outbound, internal_load_balancers: true, allow_unconfined_pods: false };
+        assert_eq!(cluster.spec.settings.confinement, expected, "{configuration}");
+        assert_eq!(
+            cluster.spec.settings.volume_snapshots.interval_seconds, interval_seconds,
+            "{configuration}"
+        );
+    }
+
+    terraform.write(&with_settings("confinement = { block_outbound = false }"))?;
+    let output = terraform.error_output(&["plan", "-no-color"])?;
+    ensure!(output.contains("internal_load_balancers"), "{output}");
     Ok(())
 }
 

@@ -151,7 +151,13 @@ fn an_old_backup_can_be_forked_and_restored() -> Result<()> {
     let fleet = start_old_fleet(SUPPORTED_FIXTURE)?;
     let early_revision = std::fs::read_to_string(fleet.data().join(EARLY_REVISION_FILE))?;
     grant_access(&fleet, "acme", "single")?;
-    fleet.cli(&format!("cluster fork single --name early --org acme --at {early_revision}"))?;
+
+    // A cell of the previous release would not confine the fork.
+    let fork = format!("cluster fork single --name early --org acme --at {early_revision}");
+    let refusal = fleet.cli(&fork).err().context("a confined fork must wait for the end of the upgrade")?;
+    ensure!(format!("{refusal:#}").contains("roadstead fleet finalize"), "{refusal:#}");
+    fleet
+        .cli(&format!("{fork} --allow-outbound --allow-public-load-balancers --run-jobs --share-volumes"))?;
     kubectl(&fleet, "acme", "early")?.wait_for_output(GET_MARKER, "first", TIMEOUT)?;
 
     let single = kubectl(&fleet, "acme", "single")?;

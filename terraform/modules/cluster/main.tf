@@ -52,6 +52,9 @@ resource "roadstead_cluster_settings" "this" {
   idle_after_seconds      = var.settings.idle_after_seconds
   hibernate_after_seconds = var.settings.hibernate_after_seconds
   time_to_live_seconds    = var.settings.time_to_live_seconds
+
+  volume_snapshots = var.settings.volume_snapshots
+  confinement      = var.settings.confinement
 }
 
 resource "roadstead_node_pool" "this" {

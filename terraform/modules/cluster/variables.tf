@@ -121,6 +121,17 @@ variable "settings" {
     idle_after_seconds      = optional(number)
     hibernate_after_seconds = optional(number)
     time_to_live_seconds    = optional(number)
+
+    volume_snapshots = optional(object({
+      interval_seconds  = optional(number)
+      retention_seconds = optional(number)
+      before_deletion   = optional(bool)
+    }))
+    confinement = optional(object({
+      block_outbound          = bool
+      internal_load_balancers = bool
+      allow_unconfined_pods   = bool
+    }))
   })
   default = null
 }

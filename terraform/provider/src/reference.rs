@@ -54,8 +54,8 @@ const SUBCATEGORIES: &[Subcategory] = &[
         audience: TENANTS,
         subject: "nodes and clouds",
         resources: "cloud_account join_token node_pool",
-        data_sources: "cloud_account_setup cloud_accounts cluster_agent_update defaults join_tokens machine_types \
-            node_binary node_pool node_pools retained_volumes",
+        data_sources: "cloud_account_setup cloud_accounts cluster_agent_update cluster_volumes defaults join_tokens \
+            machine_types node_binary node_pool node_pools retained_volumes",
     },
     Subcategory {
         audience: TENANTS,
@@ -199,8 +199,11 @@ fn the_cluster_module_offers_every_argument() {
             }
         }
     }
-    let of_forks = ["fork_source", "fork_point", "fork_replace_lost_volumes"];
-    assert_eq!(missing, of_forks.map(|name| format!("roadstead_cluster.{name}")));
+    let of_forks = "source point replace_lost_volumes with_volumes allow_outbound allow_public_load_balancers \
+        allow_unconfined_pods run_jobs share_volumes";
+    let expected: Vec<String> =
+        of_forks.split(' ').map(|name| format!("roadstead_cluster.fork_{name}")).collect();
+    assert_eq!(missing, expected);
 }
 
 fn repository() -> PathBuf {

@@ -44,6 +44,8 @@ pub struct Attribute {
     pub unreadable: bool,
     /// An empty collection means something other than null.
     pub is_empty_significant: bool,
+    /// Destroying a resource that always exists does not restore this attribute's default.
+    pub is_kept_on_destroy: bool,
 }
 
 pub type ValueValidator = fn(&TerraformValue) -> Result<(), String>;
@@ -104,6 +106,7 @@ impl Attribute {
             deprecation: None,
             unreadable: false,
             is_empty_significant: false,
+            is_kept_on_destroy: false,
         }
     }
     pub fn bool(name: &'static str, description: &'static str) -> Attribute {
@@ -173,6 +176,10 @@ impl Attribute {
     }
     pub fn significant_when_empty(mut self) -> Attribute {
         self.is_empty_significant = true;
+        self
+    }
+    pub fn kept_on_destroy(mut self) -> Attribute {
+        self.is_kept_on_destroy = true;
         self
     }
     pub fn unreadable(mut self) -> Attribute {

@@ -2,6 +2,7 @@
 //!
 //! Not here: the rules for single kinds of objects, which the unit tests of `client-transfer` cover.
 
+mod bucket;
 mod eks;
 mod failures;
 mod round_trip;

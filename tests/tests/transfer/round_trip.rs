@@ -63,6 +63,20 @@ fn a_helm_release_moves_from_stock_kubernetes_to_roadstead_and_back() -> Result<
     let volume = get(&kubectl, "pv pv-uploads")?;
     ensure!(volume["spec"]["persistentVolumeReclaimPolicy"] == "Delete", "{volume}");
     ensure!(volume["status"]["phase"] == "Bound", "{volume}");
+
+    // No cloud has this volume, so the test writes the annotation that a handover leaves. Then the claim binds.
+    kubectl.ok(&format!("annotate pv pv-uploads disk.roadstead.dev/handed-over={EBS_VOLUME_ID}"))?;
+    let export = fleet.data().join("handed-over.yaml");
+    fleet.cli(&format!("cluster export shop --to {}", export.display()))?;
+    let mut load = fleet.bare_command("cluster");
+    let report =
+        TransferReport::of(load.args(["load", "--from"]).arg(&export).arg("--to").arg(target.kubeconfig()))?;
+    report.expect("PersistentVolume", "pv-uploads", "copied")?;
+
+    let kubectl = Kubectl::new(&target.kubeconfig());
+    kubectl.wait_for_output("-n shop get pvc uploads -o jsonpath={.status.phase}", "Bound", TIMEOUT)?;
+    let volume = get(&kubectl, "pv pv-uploads")?;
+    ensure!(volume["spec"]["persistentVolumeReclaimPolicy"] == "Retain", "{volume}");
     Ok(())
 }
 

@@ -171,6 +171,12 @@ pub enum RestoreError {
     TimedOut,
     #[error("the state exceeds the storage quota of a new cluster; only the operator can fork it")]
     TooLargeToFork,
+    #[error(
+        "these claims have no snapshot from before that point: {0}; choose a later point, or leave the volumes out"
+    )]
+    NoSnapshot(String),
+    #[error("volumes can be copied only from a cluster that is running on its cells")]
+    SourceNotRunning,
     #[error("the backup does not contain the cluster's keys, so it can only be used for a fork")]
     NoKeys,
     #[error("an earlier restore of this cluster has not finished")]
@@ -220,6 +226,8 @@ impl RestoreError {
             | Self::OverBudget
             | Self::TimedOut
             | Self::TooLargeToFork
+            | Self::NoSnapshot(_)
+            | Self::SourceNotRunning
             | Self::NoKeys
             | Self::Hibernated => false,
             Self::BackupStoreFull(_)

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use base_clock::Timestamp;
 use base_ids::ClusterId;
 use fleet_model::backup::{
-    PreviewAction, RestorePreview, RestorePreviewQuery, RestoreTarget, RestoreWarning,
+    PreviewAction, PreviewVolume, RestorePreview, RestorePreviewQuery, RestoreTarget, RestoreWarning,
 };
 use store_backup::{RestorePoint, RestoredState};
 use store_mvcc::{KeySpace, KeySpaceLimits, Revision, WriteOp};
-use tenant_restore::{PlanWarning, RestorePlan};
+use tenant_restore::{PlanWarning, PlannedVolume, RestorePlan};
 
 use crate::jobs::{Job, JobKind};
 use crate::restore::{self, RestoreKind};
@@ -28,6 +28,19 @@ pub(crate) async fn preview(
         Some(hosted) => Ok(hosted),
         None => Err(RestoreError::NotLeader),
     };
+
+    // The snapshots of a fork are in the source's ledger. At the latest state, it takes new ones.
+    let choices = query.choices;
+    let mut takes_snapshots = false;
+    let mut source_space = None;
+    if let (PreviewAction::Fork { point, .. }, true) = (&query.action, choices.with_volumes) {
+        let source = hosted.ok_or(RestoreError::SourceNotRunning)?;
+        if source.is_manually_hibernated() {
+            return Err(RestoreError::Hibernated);
+        }
+        takes_snapshots = *point == RestoreTarget::Latest;
+        source_space = (!takes_snapshots).then(|| source.group().space().clone());
+    }
 
     let (kind, space, past_state) = match query.action {
         PreviewAction::Restore { point, with_rbac } => {
@@ -55,12 +68,17 @@ pub(crate) async fn preview(
     };
 
     let now = backups.clock.now();
-    let replace_lost_volumes = query.replace_lost_volumes;
     let admission = hosted.and_then(|hosted| hosted.plane().registry().applied_admission_settings());
     let plan = move || {
-        let mut plan = restore::plan(&kind, replace_lost_volumes, &space, &past_state, now)?;
+        let mut plan = restore::plan(&kind, choices, &space, &past_state, now)?;
         plan.check_pod_security(&base_fair_cpu::without_permit(|| space.entries()), admission.as_deref());
-        let preview = check_quota(&kind, &space, &plan).map(|()| describe(plan, &past_state));
+        if let Some(source) = source_space {
+            let entries = base_fair_cpu::without_permit(|| source.entries());
+            tenant_restore::choose_earlier_snapshots(&mut plan.volumes, &entries, &past_state.entries);
+        }
+
+        let snapshots = if takes_snapshots { Ok(()) } else { restore::require_snapshots(&plan) };
+        let preview = snapshots.and(check_quota(&kind, &space, &plan)).map(|()| describe(plan, &past_state));
         base_fair_cpu::without_permit(|| drop(past_state));
         preview
     };
@@ -95,6 +113,24 @@ fn describe(plan: RestorePlan, past_state: &RestoredState) -> RestorePreview {
         rbac_withheld: plan.rbac_withheld as u64,
         lost_volumes: plan.lost_volumes,
         warnings: plan.warnings.into_iter().map(to_warning).collect(),
+        volumes: plan.volumes.into_iter().map(to_preview_volume).collect(),
+        currency: None,
+    }
+}
+
+fn to_preview_volume(volume: PlannedVolume) -> PreviewVolume {
+    let PlannedVolume { claim, volume_id, provider, zone, size_bytes, is_block, snapshot } = volume;
+    let (snapshot_id, snapshot_time) = snapshot.map(|snapshot| (snapshot.id, snapshot.taken_at)).unzip();
+    PreviewVolume {
+        claim,
+        volume_id,
+        provider,
+        zone,
+        size_bytes,
+        is_block,
+        snapshot_id,
+        snapshot_time,
+        hourly_cost: None,
     }
 }
 

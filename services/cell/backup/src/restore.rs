@@ -15,6 +15,7 @@ use std::time::Duration;
 use base_clock::Timestamp;
 use base_fair_cpu::without_permit;
 use base_ids::ClusterId;
+use fleet_model::backup::RestoreChoices;
 use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use store_backup::{RestorePoint, RestoredState};
@@ -51,6 +52,8 @@ const JOB_BYTES: i64 = 2048;
 const MAX_QUOTA_BYTES: u64 = 1 << 30;
 /// Maximum number of times a job is planned when client writes conflict with it.
 const MAX_PLAN_ATTEMPTS: u32 = 5;
+/// Maximum number of claims in an error, which travels in a gRPC header.
+const MAX_NAMED_CLAIMS: usize = 5;
 /// Poll interval of a leader whose control loops are waiting for a restore.
 const GATE_POLL: Duration = Duration::from_secs(1);
 /// Time that the leader's control loops get to stop.
@@ -79,8 +82,8 @@ pub(crate) struct RestoreJob {
     #[serde(default)]
     user: String,
     kind: RestoreKind,
-    #[serde(default)]
-    replace_lost_volumes: bool,
+    #[serde(flatten)]
+    choices: RestoreChoices,
     pub(crate) generation: u64,
     pub(crate) revision: u64,
     pub(crate) at_ms: i64,
@@ -108,12 +111,12 @@ impl RestoreKind {
 
 impl RestoreJob {
     /// Returns a job that has not read its past state yet.
-    pub(crate) fn new(request: String, kind: RestoreKind, replace_lost_volumes: bool) -> RestoreJob {
+    pub(crate) fn new(request: String, kind: RestoreKind, choices: RestoreChoices) -> RestoreJob {
         RestoreJob {
             request,
             user: String::new(),
             kind,
-            replace_lost_volumes,
+            choices,
             generation: 0,
             revision: 0,
             at_ms: 0,
@@ -478,9 +481,14 @@ async fn apply(
         let space = hosted.group().space().clone();
         let past_state = past_state.clone();
         let step = job.kind.job(hosted, job.has_begun());
-        let replace_lost_volumes = job.replace_lost_volumes;
-        let plan = move || plan(&kind, replace_lost_volumes, &space, &past_state, now);
+        let choices = job.choices;
+        let plan = move || plan(&kind, choices, &space, &past_state, now);
         let plan = backups.jobs.compute(&step, plan).await??;
+
+        // A job that has begun must end. A claim whose snapshot is gone by then says so in a condition.
+        if !job.has_begun() && !matches!(job.kind, RestoreKind::Fork { .. }) {
+            require_snapshots(&plan)?;
+        }
 
         job.rbac_withheld = plan.rbac_withheld as u64;
         // A resumed undelete does not see the claims that it has already written.
@@ -507,13 +515,21 @@ async fn apply(
 
 pub(crate) fn plan(
     kind: &RestoreKind,
-    replace_lost_volumes: bool,
+    choices: RestoreChoices,
     space: &KeySpace,
     past_state: &RestoredState,
     now: Timestamp,
 ) -> Result<RestorePlan, RestoreError> {
     let current = without_permit(|| space.entries());
-    let options = RestoreOptions { replace_lost_volumes, ..RestoreOptions::default() };
+    let options = RestoreOptions {
+        with_rbac: false,
+        replace_lost_volumes: choices.replace_lost_volumes,
+        with_volumes: choices.with_volumes,
+        run_jobs: choices.run_jobs,
+        share_volumes: choices.share_volumes,
+        allow_outbound: choices.allow_outbound,
+        allow_public_load_balancers: choices.allow_public_load_balancers,
+    };
     Ok(match kind {
         RestoreKind::Restore { with_rbac } => tenant_restore::restore(
             &current,
@@ -537,6 +553,17 @@ pub(crate) fn plan(
             tenant_restore::undelete(&current, &past_state.entries, &root, options, now)?
         }
     })
+}
+
+/// Rejects a plan with a claim that is to get a new volume, and has no snapshot for it.
+pub(crate) fn require_snapshots(plan: &RestorePlan) -> Result<(), RestoreError> {
+    let missing: Vec<&str> =
+        plan.volumes.iter().filter(|volume| volume.snapshot.is_none()).map(|volume| &*volume.claim).collect();
+    let mut names = missing[..missing.len().min(MAX_NAMED_CLAIMS)].join(", ");
+    if missing.len() > MAX_NAMED_CLAIMS {
+        names += &format!(" and {} more", missing.len() - MAX_NAMED_CLAIMS);
+    }
+    if missing.is_empty() { Ok(()) } else { Err(RestoreError::NoSnapshot(names)) }
 }
 
 /// Rejects a plan that exceeds the cluster's quota, or raises the quota if the job is allowed to.
@@ -677,7 +704,7 @@ mod tests {
     }
 
     fn job(kind: RestoreKind) -> RestoreJob {
-        RestoreJob::new(String::new(), kind, false)
+        RestoreJob::new(String::new(), kind, RestoreChoices::default())
     }
 
     fn plan_of(ops: Vec<WriteOp>) -> RestorePlan {
@@ -722,7 +749,7 @@ mod tests {
             let default = group.space().quota();
             let [tenant_fork, operator_fork] = [false, true]
                 .map(|may_raise_quota| RestoreKind::Fork { source: ClusterId::generate(), may_raise_quota });
-            let plan = plan(&tenant_fork, false, space, &past_state, NOW).unwrap();
+            let plan = plan(&tenant_fork, RestoreChoices::default(), space, &past_state, NOW).unwrap();
             let result = ensure_quota(&group, term, &tenant_fork, &plan, NOW).await;
             assert_eq!((matches!(result, Err(RestoreError::OverQuota)), space.quota()), (!fits, default));
 

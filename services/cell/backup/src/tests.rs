@@ -24,7 +24,11 @@ static ALLOCATOR: AccountingAllocator<System> = AccountingAllocator(System);
 const OBJECT_BYTES: usize = 100_000;
 
 fn in_place_job() -> restore::RestoreJob {
-    restore::RestoreJob::new("request".to_owned(), RestoreKind::Restore { with_rbac: false }, false)
+    restore::RestoreJob::new(
+        "request".to_owned(),
+        RestoreKind::Restore { with_rbac: false },
+        Default::default(),
+    )
 }
 
 struct TestCluster {

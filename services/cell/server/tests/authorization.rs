@@ -66,7 +66,7 @@ async fn every_provider_method_and_every_caller() {
         matrix.assert_admits_only(caller, |_| false);
     }
     let is_for_managers =
-        |route: &str| ["Account", "Inventory", "Grants"].iter().any(|word| route.contains(word));
+        |route: &str| ["Account", "Inventory", "Grants", "HandOver"].iter().any(|word| route.contains(word));
     let is_for_both = |route: &str| {
         ["/Describe", "/ListResources", "/DeleteResource"].iter().any(|end| route.ends_with(end))
     };
@@ -74,7 +74,7 @@ async fn every_provider_method_and_every_caller() {
     for caller in ["cell", "dedicated"] {
         matrix.assert_admits_only(caller, |route| !is_for_managers(route));
     }
-    assert_eq!(matrix.admitted("cell").len(), grpc::methods("cloud/v1").len() - 4);
+    assert_eq!(matrix.admitted("cell").len(), grpc::methods("cloud/v1").len() - 5);
 }
 
 /// A cluster, and a manager's connection to its cell.

@@ -3,8 +3,8 @@
 use base_ids::Slug;
 use fleet_model::ClusterRef;
 use fleet_model::backup::{
-    BackupVerification, CreateFork, Fork, RequestedPoint, RestoreCluster, RestorePoint, RestorePoints,
-    RestorePreview, RestoreResult, Undelete,
+    BackupVerification, CreateFork, Fork, RequestedPoint, RestoreChoices, RestoreCluster, RestorePoint,
+    RestorePoints, RestorePreview, RestoreResult, Undelete,
 };
 use fleet_model::history::{ChangeType, UndoRequest};
 use reqwest::Method;
@@ -48,9 +48,9 @@ impl ManagerClient {
         cluster: impl Into<ClusterRef>,
         request: &RestoreCluster,
     ) -> Result<RestorePreview> {
-        let RestoreCluster { point, with_rbac, replace_lost_volumes } = request;
+        let RestoreCluster { point, with_rbac, .. } = request;
         let query = format!("point={}&with_rbac={with_rbac}", encode_segment(&point.to_string()));
-        self.preview(&cluster_path(org, cluster), "restore", &query, *replace_lost_volumes).await
+        self.preview(&cluster_path(org, cluster), "restore", &query, request.choices()).await
     }
     /// Shows what [`ManagerClient::undelete`] would do, without changing anything.
     pub async fn preview_undelete(
@@ -62,7 +62,9 @@ impl ManagerClient {
         let Undelete { resource, namespace, name, replace_lost_volumes } = request;
         let mut query = format!("resource={}&name={}", encode_segment(resource), encode_segment(name));
         query.extend(namespace.iter().map(|namespace| format!("&namespace={}", encode_segment(namespace))));
-        self.preview(&cluster_path(org, cluster), "undelete", &query, *replace_lost_volumes).await
+        let choices =
+            RestoreChoices { replace_lost_volumes: *replace_lost_volumes, ..RestoreChoices::default() };
+        self.preview(&cluster_path(org, cluster), "undelete", &query, choices).await
     }
     /// Shows what a fork of `source` at `point` would lack, and what would run a second time in it.
     pub async fn preview_fork(
@@ -70,22 +72,24 @@ impl ManagerClient {
         org: &Slug,
         source: impl Into<ClusterRef>,
         point: RequestedPoint,
-        replace_lost_volumes: bool,
+        choices: RestoreChoices,
     ) -> Result<RestorePreview> {
         let query = format!("point={}", encode_segment(&point.to_string()));
-        self.preview(&cluster_path(org, source), "fork", &query, replace_lost_volumes).await
+        self.preview(&cluster_path(org, source), "fork", &query, choices).await
     }
     async fn preview(
         &self,
         cluster_path: &str,
         action: &str,
         query: &str,
-        replace_lost_volumes: bool,
+        choices: RestoreChoices,
     ) -> Result<RestorePreview> {
-        self.get(&format!(
-            "{cluster_path}/{action}-preview?{query}&replace_lost_volumes={replace_lost_volumes}"
-        ))
-        .await
+        let mut path = format!("{cluster_path}/{action}-preview?{query}");
+        // The parameters have the names of the fields.
+        if let Ok(Value::Object(fields)) = serde_json::to_value(choices) {
+            path.extend(fields.iter().map(|(name, value)| format!("&{name}={value}")));
+        }
+        self.get(&path).await
     }
     /// Restores the cluster in place. The restore is complete and durable when this returns.
     pub async fn restore(

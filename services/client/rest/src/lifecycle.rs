@@ -278,6 +278,29 @@ impl ManagerClient {
         self.get(&format!("{}/nodepools/{}/boot-log{query}", cluster_path(org, cluster), pool.into())).await
     }
 
+    /// Lists the cluster's cloud volumes and snapshots, oldest first.
+    pub async fn cluster_volumes(
+        &self,
+        org: &Slug,
+        cluster: impl Into<ClusterRef>,
+    ) -> Result<Vec<fleet_model::volumes::ClusterVolume>> {
+        self.all_pages(&format!("{}/volumes", cluster_path(org, cluster))).await
+    }
+    pub async fn hand_over_volume(&self, org: &Slug, cluster: impl Into<ClusterRef>, id: &str) -> Result<()> {
+        let path = format!("{}/volumes/{}/hand-over", cluster_path(org, cluster), encode_segment(id));
+        self.request(reqwest::Method::POST, &path, None::<&()>).await.map(drop)
+    }
+    /// Allows the handover of a volume in the operator's account. Operator only.
+    pub async fn approve_volume_handover(
+        &self,
+        org: &Slug,
+        cluster: impl Into<ClusterRef>,
+        id: &str,
+    ) -> Result<()> {
+        let path = format!("{}/volumes/{}/approve-handover", cluster_path(org, cluster), encode_segment(id));
+        self.request(reqwest::Method::POST, &path, None::<&()>).await.map(drop)
+    }
+
     /// Lists the organization's operations, newest first.
     pub async fn operations(&self, org: &Slug, state: Option<OperationState>) -> Result<Vec<Operation>> {
         let state_query = state.map(|state| format!("?state={}", state.as_str())).unwrap_or_default();

@@ -356,6 +356,35 @@ fn an_exported_volume_has_the_standard_driver_and_can_be_neither_bound_nor_delet
 }
 
 #[test]
+fn only_the_handover_of_the_same_volume_ends_its_reservation() {
+    let loaded = |id: &str, handed_over: &str| {
+        let mut source = Vec::from(bound_volume("disk.roadstead.dev", id, "cloud"));
+        for volume in source.iter_mut().filter(|object| object["kind"] == "PersistentVolume") {
+            crate::object::annotate(volume, "disk.roadstead.dev/handed-over", handed_over);
+        }
+        let (file, _) = export(source, 7, false);
+        let options = PlanOptions { with_volumes: true, ..PlanOptions::default() };
+        copy_of(&plan_for(list_at(&file, "items"), &[], &options).unwrap(), "volume").clone()
+    };
+    let [one, other] = ["vol-0123456789abcdef0", "vol-0123456789abcdef1"];
+    let reserved = loaded(one, "");
+    let free = loaded(one, one);
+    assert_eq!(loaded(one, other)["spec"]["claimRef"]["uid"], "awaiting-handover");
+    assert_eq!(free["spec"]["claimRef"].get("uid"), None);
+    assert_eq!(free["spec"]["persistentVolumeReclaimPolicy"], "Retain");
+
+    for (case, desired, existing, is_patched) in [
+        ("handed over", &free, &reserved, true),
+        ("not handed over", &reserved, &reserved, false),
+        ("an older export", &reserved, &free, false),
+        ("released before", &free, &free, false),
+        ("another volume with its name", &loaded(other, other), &reserved, false),
+    ] {
+        assert_eq!(crate::storage::release_patch(desired, existing).is_some(), is_patched, "{case}");
+    }
+}
+
+#[test]
 fn a_copy_keeps_what_its_tools_need_and_nothing_that_identifies_the_original() {
     let managers = json!([{"manager": "helm", "operation": "Apply"}]);
     let finalizers = json!(["service.k8s.aws/resources", "example.com/keep"]);

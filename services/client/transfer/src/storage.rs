@@ -26,6 +26,9 @@ const FOLLOWS_DEFAULT_CLASS: &str = "roadstead.dev/follows-default-class";
 /// `Retain` keeps it.
 const AWAITING_HANDOVER: &str = "awaiting-handover";
 
+/// The annotation with which the source confirms that it has given up the volume with this ID.
+const HANDED_OVER: &str = "disk.roadstead.dev/handed-over";
+
 /// The annotations that a claim gets while it is provisioned and bound.
 const BINDING_ANNOTATIONS: [&str; 7] = [
     "disk.roadstead.dev/replaces-local-path",
@@ -91,7 +94,34 @@ fn is_reserved(volume: &Value) -> bool {
     str_at(volume, "spec.claimRef.uid") == AWAITING_HANDOVER
 }
 
-/// Converts a PersistentVolume that moves. With `reserve`, no claim is bound to the copy. Returns a note for the user.
+fn is_handed_over(volume: &Value) -> bool {
+    let id = str_at(volume, "spec.csi.volumeHandle");
+    !id.is_empty() && annotation(volume, HANDED_OVER) == id
+}
+
+/// Returns the patch that lets the `existing` copy of a volume be bound, if an earlier transfer has reserved it and the
+/// `desired` one has been handed over since.
+pub(crate) fn release_patch(desired: &Value, existing: &Value) -> Option<Value> {
+    let is_same_volume = ["spec.csi.driver", "spec.csi.volumeHandle"]
+        .into_iter()
+        .all(|path| str_at(desired, path) == str_at(existing, path));
+    if !(is_handed_over(desired) && is_reserved(existing) && is_same_volume) {
+        return None;
+    }
+
+    let mut claim = desired["spec"]["claimRef"].clone();
+    if claim.is_object() {
+        set(&mut claim, "", "uid", Value::Null);
+    }
+    let metadata = json!({
+        "resourceVersion": existing["metadata"]["resourceVersion"],
+        "annotations": {HANDED_OVER: annotation(desired, HANDED_OVER)},
+    });
+    Some(json!({"metadata": metadata, "spec": {"claimRef": claim}}))
+}
+
+/// Converts a PersistentVolume that moves. With `reserve`, no claim is bound to the copy, unless the volume has been
+/// handed over. Returns a note for the user.
 pub(crate) fn convert_volume(volume: &mut Value, reserve: bool) -> &'static str {
     // Deleting the copy must not destroy storage that the source still uses.
     set(volume, "/spec", "persistentVolumeReclaimPolicy", "Retain");
@@ -109,6 +139,9 @@ pub(crate) fn convert_volume(volume: &mut Value, reserve: bool) -> &'static str 
 
     let reserve = reserve || is_reserved(volume);
     remove(volume, "/spec/claimRef", &["resourceVersion", "uid"]);
+    if is_handed_over(volume) {
+        return "was handed over, and has the reclaim policy Retain";
+    }
     if !reserve {
         return "uses the same storage as the source, with the reclaim policy Retain";
     }

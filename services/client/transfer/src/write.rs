@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use api_machinery::json::{items, list_at, str_at, text};
 use futures::future::BoxFuture;
 use futures::stream::{self, StreamExt};
@@ -22,6 +22,7 @@ use crate::object::{
 };
 use crate::plan::{PlannedObject, Stage, TransferPlan};
 use crate::report::{TransferOutcome, TransferResult};
+use crate::storage::release_patch;
 use crate::target::{find_problems, has_ready_node, is_service_ready};
 use crate::webhooks::{admission_webhooks, required_services};
 
@@ -49,8 +50,8 @@ pub struct TransferReport {
     pub problems: Vec<String>,
 }
 
-/// Creates the objects of `plan`. Existing objects stay as they are, so it can be repeated. It waits up to `timeout` for
-/// the servers of webhooks and aggregated APIs.
+/// Creates the objects of `plan`. It can be repeated: existing objects stay as they are, except that a volume loses its
+/// reservation after its handover. It waits up to `timeout` for the servers of webhooks and aggregated APIs.
 ///
 /// # Errors
 /// Fails if the target cannot be reached.
@@ -201,6 +202,15 @@ impl Writer<'_> {
             // The target's own lack the source's labels and image pull secrets. Their own values may be safeguards.
             remove_present_fields(&mut body, &self.target.get(&path).await?);
             response = self.write(Method::PATCH, &path, &body).await?;
+        }
+
+        // The one change to an existing object: a volume that was handed over loses its reservation.
+        if response.code == 409
+            && built_in_kind(object) == "PersistentVolume"
+            && let Some(patch) = release_patch(object, &self.target.get(&path).await?)
+        {
+            response = self.write(Method::PATCH, &path, &patch).await?;
+            ensure!(response.code < 300, "is still reserved: {}", text(&response.body["message"]));
         }
 
         // A server can reject an existing object for another reason first, such as its address being taken.

@@ -41,6 +41,8 @@ pub(crate) struct Account {
     pub verified_networks: ExpiringMap<ClusterId, Arc<ClusterNetwork>>,
     /// The owners of VPCs that this process created, and that AWS may not list yet.
     pub new_vpcs: ExpiringMap<String, ()>,
+    /// The IDs of the volumes that this process has handed over, and that AWS may still list with their tags.
+    pub handed_over: ExpiringMap<String, ()>,
     /// The zones of a list of subnets. The empty list stands for the region.
     pub zones: ExpiringMap<Vec<String>, Vec<String>>,
 }
@@ -76,6 +78,7 @@ impl Account {
             networks: SharedListing::new(interval),
             volumes: SharedListing::new(interval),
             snapshots: SharedListing::new(interval),
+            handed_over: ExpiringMap::new(CONSISTENCY_DELAY),
             verified_networks: ExpiringMap::new(NETWORK_LIFETIME),
             new_vpcs: ExpiringMap::new(CONSISTENCY_DELAY),
             zones: ExpiringMap::new(NETWORK_LIFETIME),

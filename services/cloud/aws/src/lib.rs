@@ -330,6 +330,10 @@ impl CloudProvider for AwsProvider {
         }
     }
 
+    async fn hand_over_volume(&self, cluster: ClusterId, id: &str) -> Result<(), CloudError> {
+        charged_to(self.scope.organization, false, self.hand_over_storage(cluster, id)).await
+    }
+
     async fn check_account(&self) -> Result<AccountCheck, CloudError> {
         charged_to(self.scope.organization, false, self.check_scope()).await
     }

@@ -68,6 +68,11 @@ pub(crate) fn identity_tags(cluster: ClusterId, token: &ClientToken, name: &str)
     tags.into_iter().map(|(key, value)| (key.to_owned(), value)).collect()
 }
 
+/// Returns true for the key of a tag that the provider or a cell sets, except [`DISPLAY_NAME`].
+pub(crate) fn is_ours(key: &str) -> bool {
+    key.starts_with("roadstead:") || key.starts_with("roadstead-")
+}
+
 /// Returns the time in the tag [`CREATED`], for resources whose creation AWS does not record.
 pub(crate) fn created_at(tags: &ResourceTags) -> Option<Timestamp> {
     Timestamp::from_millisecond(tags.get(CREATED)?.parse().ok()?).ok()

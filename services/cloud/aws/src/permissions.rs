@@ -36,6 +36,7 @@ const EC2_ACTIONS: &[Probe] = &[
     ("CreateVolume", "AvailabilityZone={region}a&Size=1"),
     ("DeleteSecurityGroup", "GroupId=sg-#"),
     ("DeleteSnapshot", "SnapshotId=snap-#"),
+    ("DeleteTags", "ResourceId.1=vol-#&Tag.1.Key=check"),
     ("DeleteVolume", "VolumeId=vol-#"),
     ("DescribeAddresses", "AllocationId.1=eipalloc-#"),
     ("DescribeImages", "ImageId.1={image}"),

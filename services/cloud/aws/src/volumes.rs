@@ -83,7 +83,8 @@ impl AwsProvider {
             let snapshots = request.into_paginator().items().send().try_collect().await;
             snapshots.or_cloud_error("failed to list snapshots")?.iter().filter_map(from_snapshot).collect()
         };
-        Ok(found.into_iter().map(|(item, _)| (item.cluster, item.id.clone(), Some(item))).collect())
+        let owned = found.into_iter().map(|(item, _)| item).filter(|item| !self.was_handed_over(&item.id));
+        Ok(owned.map(|item| (item.cluster, item.id.clone(), Some(item))).collect())
     }
 
     pub(crate) async fn list_storage(
@@ -100,6 +101,7 @@ impl AwsProvider {
         kind: ResourceKind,
         id: &str,
     ) -> Result<(), CloudError> {
+        let _guard = self.locks.lock_name(format!("storage {id}")).await;
         if !self.has_storage(cluster, kind, id).await? {
             return Ok(());
         }
@@ -113,6 +115,78 @@ impl AwsProvider {
         match self.ec2.delete_snapshot().snapshot_id(id).send().await {
             Err(error) if error_code(&error) == "InvalidSnapshot.NotFound" => Ok(()),
             result => result.or_cloud_error(&context).map(drop),
+        }
+    }
+
+    pub(crate) async fn hand_over_storage(&self, cluster: ClusterId, id: &str) -> Result<(), CloudError> {
+        let _deletions = self.locks.lock_name(format!("storage {id}")).await;
+        let listed = self.list_storage(cluster, ResourceKind::Volume).await?;
+        if let Some(volume) = listed.iter().find(|volume| volume.id == id) {
+            let _attachments = self.locks.lock(cluster, volume.client_token.as_str()).await;
+            self.remove_owner_tags(cluster, id).await?;
+        }
+
+        // The tags may also be gone after an earlier call. EC2 shows an attachment late, so check that again.
+        let volume = self.read_volume(id).await?.ok_or_else(|| CloudError::no_volume(id))?;
+        let owner = from_tags(volume.tags()).remove(names::CLUSTER);
+        if owner.is_some_and(|owner| owner != cluster.to_string() || !self.was_handed_over(id)) {
+            return Err(CloudError::no_volume(id));
+        }
+        self.account.volumes.record(cluster, id, None);
+
+        let Some(instance) = attached_instance(&volume) else { return Ok(()) };
+        match self.list_instances(cluster).await?.iter().any(|machine| machine.id == instance) {
+            true => Err(CloudError::Invalid(format!(
+                "volume {id} has lost its tags, but is attached to {instance}; stop its pods, and replace that machine"
+            ))),
+            false => Ok(()),
+        }
+    }
+
+    /// Removes our tags from a volume of `cluster`, unless it is attached or being deleted.
+    async fn remove_owner_tags(&self, cluster: ClusterId, id: &str) -> Result<(), CloudError> {
+        let volume = self.read_volume(id).await?.ok_or_else(|| CloudError::no_volume(id))?;
+        let recent = self.account.volumes.recent(cluster);
+        if attached_instance(&volume).is_some()
+            || recent.iter().any(|item| item.id == id && item.attachment.is_some())
+        {
+            return Err(CloudError::still_attached(id));
+        }
+        if volume.state() != Some(&VolumeState::Available) {
+            return Err(CloudError::Unavailable(format!("volume {id} is not available in EC2")));
+        }
+
+        let tags = volume.tags().iter().filter(|tag| tag.key().is_some_and(names::is_ours));
+        let request = self.ec2.delete_tags().resources(id).set_tags(Some(tags.cloned().collect()));
+        request.send().await.or_cloud_error(&format!("failed to remove the tags of {id}"))?;
+        self.account.handed_over.insert(id.to_owned(), ());
+        Ok(())
+    }
+
+    fn was_handed_over(&self, id: &str) -> bool {
+        self.account.handed_over.get(&id.to_owned()).is_some()
+    }
+
+    /// Reads a volume of any owner, unless it is gone or being deleted.
+    async fn read_volume(&self, id: &str) -> Result<Option<Volume>, CloudError> {
+        let filter = Filter::builder().name("volume-id").values(id).build();
+        let listed = self.ec2.describe_volumes().filters(filter).send().await;
+        let volumes = listed.or_cloud_error("failed to list volumes")?.volumes.unwrap_or_default();
+        Ok(volumes.into_iter().find(|volume| {
+            volume.volume_id() == Some(id)
+                && !matches!(volume.state(), Some(VolumeState::Deleting | VolumeState::Deleted))
+        }))
+    }
+
+    /// Fails if `id` has been handed over. EC2 returns the old volume for a repeated client token.
+    async fn require_not_handed_over(&self, id: &str) -> Result<(), CloudError> {
+        let has_no_owner = |volume: Volume| !from_tags(volume.tags()).contains_key(names::CLUSTER);
+        // The volume exists by now, so the outcome of the call must not count as certain.
+        let volume =
+            self.read_volume(id).await.map_err(|error| CloudError::Unavailable(error.to_string()))?;
+        match self.was_handed_over(id) || volume.is_some_and(has_no_owner) {
+            true => Err(CloudError::handed_over(id)),
+            false => Ok(()),
         }
     }
 
@@ -152,6 +226,7 @@ impl AwsProvider {
                 found.extend(page.snapshots().iter().filter_map(from_snapshot));
             }
         }
+        found.retain(|(item, _)| !self.was_handed_over(&item.id));
         found.sort_by_key(|(item, _)| item.created_at);
         Ok(found)
     }
@@ -163,13 +238,16 @@ impl AwsProvider {
 
         let source = match &spec.desired {
             DesiredResource::Volume(volume) => {
-                volume.snapshot_id.as_ref().map(|id| (ResourceKind::Snapshot, id))
+                let owner = volume.snapshot_owner.unwrap_or(spec.cluster);
+                volume.snapshot_id.as_ref().map(|id| (owner, ResourceKind::Snapshot, id))
             }
-            DesiredResource::Snapshot { volume_id, .. } => Some((ResourceKind::Volume, volume_id)),
+            DesiredResource::Snapshot { volume_id, .. } => {
+                Some((spec.cluster, ResourceKind::Volume, volume_id))
+            }
             DesiredResource::Network => None,
         };
-        if let Some((kind, id)) = source
-            && !self.has_storage(spec.cluster, kind, id).await?
+        if let Some((owner, kind, id)) = source
+            && !self.has_storage(owner, kind, id).await?
         {
             return Err(CloudError::Invalid(format!("the cluster has no volume or snapshot {id}")));
         }
@@ -192,6 +270,9 @@ impl AwsProvider {
                     .set_snapshot_id(volume.snapshot_id.clone())
                     .tag_specifications(tags.resource_type(ResourceType::Volume).build());
                 let created = request.send().await.or_cloud_error("failed to create a volume")?;
+                if let Some(id) = created.volume_id() {
+                    self.require_not_handed_over(id).await?;
+                }
                 (created.volume_id().map(str::to_owned), volume.zone.clone())
             }
             // This call has no client token. A duplicate has the same tags, and is deleted together with the original.
@@ -288,6 +369,13 @@ impl AwsProvider {
         }
         Ok(())
     }
+}
+
+/// Returns the instance that has the volume, or is getting or releasing it.
+fn attached_instance(volume: &Volume) -> Option<&str> {
+    let mut attachments = volume.attachments().iter();
+    let current = attachments.find(|item| item.state() != Some(&VolumeAttachmentState::Detached))?;
+    Some(current.instance_id().unwrap_or_default())
 }
 
 fn should_retain(spec: &ResourceSpec) -> bool {

@@ -270,6 +270,15 @@ fn restrict_access(
     }
 }
 
+/// Makes a fork's load balancer internal, and leaves the static addresses to the source.
+fn confine(mut spec: LoadBalancerSpec) -> LoadBalancerSpec {
+    spec.options.internal = Some(true);
+    spec.options.address_allocations.clear();
+    spec.options.private_addresses.clear();
+    spec.requested_address = None;
+    spec
+}
+
 /// Refuses a certificate or a static address that is not in `allowed`, because it may be that of another cluster.
 fn require_allowed(spec: LoadBalancerSpec, allowed: Option<&[String]>) -> Result<LoadBalancerSpec, String> {
     let Some(allowed) = allowed else { return Ok(spec) };
@@ -354,6 +363,7 @@ async fn ensure_balancer(
     let Some(targets) = current_targets(context, &provider, view) else { return Ok(Some(POLL_INTERVAL)) };
     let mut spec = view
         .spec(context.cluster, token.clone(), targets)
+        .map(|spec| if desired.internal_load_balancers { confine(spec) } else { spec })
         .and_then(|spec| require_allowed(spec, desired.allowed_resources.as_deref()))
         .map_err(|message| SyncError::reported(INVALID_SERVICE, message))?;
     let settings = restrict_access(view, entry.as_ref(), &mut spec)?;

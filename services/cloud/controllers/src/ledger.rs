@@ -66,13 +66,42 @@ pub enum LedgerResource {
         /// True if the reclaim policy is `Retain`. It is recorded because a cluster can be deleted without its objects.
         retain: bool,
     },
-    /// The entry's token is the UID of the VolumeSnapshotContent.
+    /// If it has a VolumeSnapshotContent, the entry's token is the UID of that.
     Snapshot {
-        /// `namespace/name` of the VolumeSnapshot.
+        /// `namespace/name` of the VolumeSnapshot, or of the claim if the snapshot is automatic.
         snapshot: String,
         size_bytes: u64,
         retain: bool,
+        /// `None` if the snapshot is from release 0.1.0, or was adopted after a recovery.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        origin: Option<Box<SnapshotOrigin>>,
     },
+}
+
+/// The facts with which a restore finds a snapshot and makes a volume from it. `tenant-restore` reads their JSON.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct SnapshotOrigin {
+    pub reason: SnapshotReason,
+    pub volume_id: String,
+    /// `namespace/name` of the claim that had the volume.
+    pub claim: String,
+    pub zone: String,
+    pub is_block: bool,
+    /// True once a volume can be created from the snapshot. A failure is a condition of the claim.
+    pub is_ready: bool,
+}
+
+/// The reason for which a snapshot was taken. Only a requested one has Kubernetes objects.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum SnapshotReason {
+    /// A user has created a VolumeSnapshot.
+    Requested,
+    Scheduled,
+    BeforeDeletion,
+    /// It exists until a fork has its copy.
+    Fork,
 }
 
 /// The facts about an existing load balancer that a new leader cannot derive from its Service.
@@ -201,6 +230,11 @@ impl LedgerEntry {
     pub(crate) fn balancer_settings(&self) -> Option<&BalancerSettings> {
         let LedgerResource::Balancer { settings, .. } = &self.resource else { return None };
         settings.as_deref()
+    }
+    /// Returns `None` for other resources than snapshots.
+    pub fn snapshot_origin(&self) -> Option<&SnapshotOrigin> {
+        let LedgerResource::Snapshot { origin, .. } = &self.resource else { return None };
+        origin.as_deref()
     }
     /// Returns the drain of a machine's node, if one has started.
     pub fn drain(&self) -> Option<&NodeDrain> {

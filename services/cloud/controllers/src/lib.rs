@@ -41,7 +41,7 @@ pub use boot_logs::{BootLogError, MachineBootLog};
 pub use drain::needs_eviction;
 pub use ledger::{
     BalancerSettings, CloudLedger, DeletedResource, DrainStage, LedgerEntry, LedgerError, LedgerPhase,
-    LedgerResource, MachineMaintenance, MachinePlacement, NodeDrain,
+    LedgerResource, MachineMaintenance, MachinePlacement, NodeDrain, SnapshotOrigin, SnapshotReason,
 };
 pub use machines::{CancellableScaleDown, LocalVolume, pool_reference};
 pub use metrics::{CloudMetrics, LabeledCounter};
@@ -56,3 +56,6 @@ pub use pools::pool_id;
 pub use preview::{MachineDisruption, ProposedChange};
 pub use runner::{CloudControllerConfig, CloudControllerHandle, run};
 pub use volumes::DRIVER as VOLUME_DRIVER;
+pub use volumes::{
+    FAILED_CONDITION as VOLUME_FAILED_CONDITION, SNAPSHOT_FAILED_CONDITION, is_being_restored,
+};

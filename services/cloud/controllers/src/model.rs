@@ -8,7 +8,8 @@ use async_trait::async_trait;
 use base_clock::Timestamp;
 use base_ids::NodePoolId;
 use cloud_interface::{
-    JoinParameters, MachinePrices, MachineRequest, NodePoolConfig, SharedCloud, Taint, is_default,
+    JoinParameters, MachinePrices, MachineRequest, NodePoolConfig, SharedCloud, Taint, VolumeCopies,
+    VolumeSnapshotSettings, is_default,
 };
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -31,6 +32,10 @@ pub struct DesiredCloudState {
     pub machine_prices: MachinePrices,
     /// The certificates and static addresses that load balancers may use. `None` allows all.
     pub allowed_resources: Option<Vec<String>>,
+    /// True if every load balancer is internal and has no static address, whatever its Service asks for.
+    pub internal_load_balancers: bool,
+    pub volume_snapshots: VolumeSnapshotSettings,
+    pub volume_copies: VolumeCopies,
 }
 
 /// Limits new load balancers. Those that exist are never deleted because of it.

@@ -104,6 +104,8 @@ pub struct CloudControllerConfig {
     /// The time at which the cluster was last recovered from a backup. The ledger and `desired` may then lack
     /// older resources that are still in use, so those are reported instead of deleted.
     pub recovered_at: Option<Timestamp>,
+    /// Returns the latest time that has certainly passed, by which snapshots expire. `None` while nothing may expire.
+    pub pruning_time: Arc<dyn Fn() -> Option<Timestamp> + Send + Sync>,
 }
 
 /// The cell's handle for reading the status and requesting a drain. It stays valid while the loop starts and
@@ -234,6 +236,8 @@ pub(crate) struct CloudState {
     pub ensured_networks: BTreeSet<String>,
     /// Held while a network is ensured or deleted.
     pub network_lock: Arc<tokio::sync::Mutex<()>>,
+    /// Held during each job of the volume controller, and while a handover closes a ledger entry.
+    pub volume_job_lock: Arc<tokio::sync::Mutex<()>>,
     /// The reason why a network cannot be deleted.
     pub network_error: Option<String>,
     /// For each pool in backoff: when it ends, and the number of failures.
@@ -272,6 +276,7 @@ pub(crate) struct CloudContext {
     pub desired: watch::Receiver<DesiredCloudState>,
     pub clock: SharedClock,
     pub recovered_at: Option<Timestamp>,
+    pub pruning_time: Arc<dyn Fn() -> Option<Timestamp> + Send + Sync>,
     pub metrics: Arc<CloudMetrics>,
     pub random: Mutex<StdRng>,
     pub state: Mutex<CloudState>,
@@ -469,7 +474,10 @@ impl CloudState {
         self.balancers.remove(token);
     }
     fn needs_node_watch(&self, desired: &DesiredCloudState) -> bool {
-        !desired.pools.is_empty() || !self.entries.is_empty() || !self.services.is_empty()
+        !desired.pools.is_empty()
+            || !desired.volume_copies.incoming.is_empty()
+            || !self.entries.is_empty()
+            || !self.services.is_empty()
     }
 }
 
@@ -493,6 +501,7 @@ pub fn run(config: CloudControllerConfig, stop: CancellationToken) -> BoxFuture<
             metrics,
             autoscaler,
             recovered_at,
+            pruning_time,
         } = config;
 
         let mut drain = control.drain.subscribe();
@@ -511,6 +520,7 @@ pub fn run(config: CloudControllerConfig, stop: CancellationToken) -> BoxFuture<
             desired: desired.clone(),
             clock,
             recovered_at,
+            pruning_time,
             metrics,
             random,
             state: Mutex::default(),

@@ -159,6 +159,7 @@ impl TestCluster {
             *term += 1;
             *term
         };
+        let clock = self.clock.clone();
         let config = CloudControllerConfig {
             cluster: self.id,
             api: Arc::new(self.api.clone()),
@@ -173,6 +174,7 @@ impl TestCluster {
             metrics: self.metrics.clone(),
             autoscaler: cloud_autoscaler::run,
             recovered_at: self.recovered_at,
+            pruning_time: Arc::new(move || Some(clock.now())),
         };
         self.leader = Some(tokio::spawn(run(config, CancellationToken::new())));
     }

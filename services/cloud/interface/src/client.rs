@@ -245,6 +245,12 @@ impl CloudProvider for RemoteProvider {
         Ok(())
     }
 
+    async fn hand_over_volume(&self, cluster: ClusterId, id: &str) -> Result<(), CloudError> {
+        let request = proto::HandOverVolumeRequest { cluster_id: cluster.to_string(), id: id.to_owned() };
+        self.client().hand_over_volume(self.request(request)).await?;
+        Ok(())
+    }
+
     async fn check_account(&self) -> Result<AccountCheck, CloudError> {
         let request = self.request(proto::CheckAccountRequest {});
         parse_response(&self.client().check_account(request).await?.into_inner().json)

@@ -44,6 +44,20 @@ impl CloudError {
     pub fn no_machine(id: &str) -> CloudError {
         CloudError::Invalid(format!("the cluster has no machine {id:?}"))
     }
+    /// Returns the error for the handover of a volume that the cluster does not have.
+    pub fn no_volume(id: &str) -> CloudError {
+        CloudError::Invalid(format!("the cluster has no volume {id:?}"))
+    }
+    /// Returns the error for a new volume with the client token of one that has been handed over.
+    pub fn handed_over(id: &str) -> CloudError {
+        CloudError::TokenUsed(format!(
+            "volume {id} has been handed over; delete the claim and create it again"
+        ))
+    }
+    /// Returns the error for the handover of a volume that is attached.
+    pub fn still_attached(id: &str) -> CloudError {
+        CloudError::Invalid(format!("volume {id} is attached to a machine; stop the pods that use it"))
+    }
     pub(crate) fn message_mut(&mut self) -> &mut String {
         match self {
             CloudError::Invalid(message)

@@ -33,6 +33,7 @@ pub enum ProviderCall {
     EnsureResource,
     ListResources,
     DeleteResource,
+    HandOverVolume,
     CheckAccount,
     ListInventory,
     DeleteInventoryItem,
@@ -51,6 +52,8 @@ struct FakeState {
     balancers: BTreeMap<String, (LoadBalancerSpec, CloudLoadBalancer)>,
     created_count: u32,
     resources: BTreeMap<String, CloudResource>,
+    /// The volumes that have left `resources` by a handover.
+    handed_over: BTreeMap<String, CloudResource>,
     /// See [`FakeProvider::with_all_features`].
     has_all_features: bool,
     boots_slowly: bool,
@@ -176,6 +179,10 @@ impl FakeProvider {
     }
     pub fn resources(&self) -> Vec<CloudResource> {
         self.state.lock().resources.values().cloned().collect()
+    }
+    /// Returns the IDs of the volumes that have been handed over.
+    pub fn handed_over_volumes(&self) -> Vec<String> {
+        self.state.lock().handed_over.keys().cloned().collect()
     }
     pub fn join_parameters_of(&self, machine_name: &str) -> Option<JoinParameters> {
         self.state.lock().join_of(machine_name).cloned()
@@ -487,6 +494,20 @@ impl CloudProvider for FakeProvider {
         .await
     }
 
+    async fn hand_over_volume(&self, cluster: ClusterId, id: &str) -> Result<(), CloudError> {
+        self.run_call(ProviderCall::HandOverVolume, id, |state| {
+            let volume = state.resources.get(id).or(state.handed_over.get(id));
+            let volume = volume.filter(|item| item.cluster == cluster && item.kind == ResourceKind::Volume);
+            let volume = volume.ok_or_else(|| CloudError::no_volume(id))?;
+            if volume.attachment.is_some() {
+                return Err(CloudError::still_attached(id));
+            }
+            state.handed_over.extend(state.resources.remove_entry(id));
+            Ok(())
+        })
+        .await
+    }
+
     fn scoped(&self, scope: &CallScope) -> Option<SharedCloud> {
         Some(Arc::new(FakeProvider { state: self.state.clone(), scope: scope.clone() }))
     }
@@ -543,14 +564,22 @@ impl FakeState {
 
     fn ensure_resource(&mut self, spec: &ResourceSpec) -> Result<CloudResource, CloudError> {
         let missing = |id: &str| CloudError::Invalid(format!("the cluster has no resource {id}"));
+        let (source_kind, source_owner) = match &spec.desired {
+            DesiredResource::Volume(volume) => {
+                (ResourceKind::Snapshot, volume.snapshot_owner.unwrap_or(spec.cluster))
+            }
+            _ => (ResourceKind::Volume, spec.cluster),
+        };
         let owned = |id: &str| {
-            self.resources.get(id).filter(|item| item.cluster == spec.cluster).ok_or_else(|| missing(id))
+            let source = self.resources.get(id);
+            source
+                .filter(|item| item.cluster == source_owner && item.kind == source_kind)
+                .ok_or_else(|| missing(id))
         };
 
-        let existing = self
-            .resources
-            .values()
-            .find(|item| item.cluster == spec.cluster && item.client_token == spec.client_token);
+        let has_same_token =
+            |item: &&CloudResource| item.cluster == spec.cluster && item.client_token == spec.client_token;
+        let existing = self.resources.values().find(has_same_token);
         let mut resource = match (existing, &spec.id) {
             (Some(existing), _) => existing.clone(),
             (None, Some(id)) => return Err(missing(id)),

@@ -33,6 +33,9 @@ pub struct ClusterGrant {
     pub accounts_revision: u64,
     /// True if the organization may create nothing at this provider. It can still delete what it has.
     pub is_denied: bool,
+    /// The snapshots of other clusters with which this cluster may fill new volumes: the owner of each, by snapshot ID.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub snapshots: BTreeMap<String, ClusterId>,
 }
 
 /// The grants of all clusters whose [`partition_of`] is `index`.

@@ -76,7 +76,8 @@ pub trait CloudProvider: Send + Sync + 'static {
     /// repeats the call until the response matches `spec`.
     ///
     /// # Errors
-    /// `Invalid` if `spec` names a machine, volume or snapshot that the cluster does not have.
+    /// `Invalid` if `spec` names a machine or volume that the cluster does not have, or a snapshot that its owner does
+    /// not have.
     async fn ensure_resource(&self, _spec: &ResourceSpec) -> Result<CloudResource, CloudError> {
         Err(CloudError::Unsupported("it has no networks, volumes or snapshots".to_owned()))
     }
@@ -99,6 +100,15 @@ pub trait CloudProvider: Send + Sync + 'static {
         _id: &str,
     ) -> Result<(), CloudError> {
         Ok(())
+    }
+
+    /// Removes the tags by which a volume belongs to `cluster` and to the fleet. The volume keeps its ID and its data, and
+    /// no other call lists, changes or deletes it afterward. Succeeds without effect if it has been handed over before.
+    ///
+    /// # Errors
+    /// `Invalid` if the volume does not exist, belongs to another cluster, or is attached to a machine of `cluster`.
+    async fn hand_over_volume(&self, _cluster: ClusterId, _id: &str) -> Result<(), CloudError> {
+        Err(CloudError::Unsupported("it cannot hand over volumes".to_owned()))
     }
 
     /// Checks the account and the subnets of the scope, without changing anything.

@@ -100,6 +100,10 @@ impl CloudProvider for RedactingProvider {
         self.cloud.delete_resource(cluster, kind, id).await.map_err(|error| self.redact(error))
     }
 
+    async fn hand_over_volume(&self, cluster: ClusterId, id: &str) -> Result<(), CloudError> {
+        self.cloud.hand_over_volume(cluster, id).await.map_err(|error| self.redact(error))
+    }
+
     async fn check_account(&self) -> Result<AccountCheck, CloudError> {
         let mut check = self.cloud.check_account().await.map_err(|error| self.redact(error))?;
         for text in check.problems.iter_mut().chain(&mut check.missing_permissions) {

@@ -70,8 +70,12 @@ pub struct VolumeSpec {
     pub zone: String,
     /// The parameters of the StorageClass. They apply only at creation.
     pub parameters: BTreeMap<String, String>,
-    /// The ID of one of the cluster's snapshots, with which a new volume is filled.
+    /// The ID of the snapshot with which a new volume is filled. It is ignored once the volume exists.
     pub snapshot_id: Option<String>,
+    /// The cluster that owns `snapshot_id`, if that is another one, such as the source of a fork. The caller needs an
+    /// entry in [`crate::ClusterGrant::snapshots`]. The volume may get the snapshot's zone instead of `zone`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub snapshot_owner: Option<ClusterId>,
     /// The ID of one of the cluster's machines.
     pub attached_to: Option<String>,
     /// True if the volume outlives its cluster. The provider records this, and reports it in the inventory.

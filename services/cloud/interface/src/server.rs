@@ -19,9 +19,9 @@ use crate::convert::{CLAIM_KEY, SCOPE_KEY, parse_json, to_json};
 use crate::proto::provider_server::{Provider, ProviderServer};
 use crate::redacting::in_redacted_scope;
 use crate::{
-    CallScope, CloudError, ClusterClaim, ClusterGrant, InventoryItem, LoadBalancerSpec, MachineSpec,
-    ResourceKind, ResourceSpec, ServerIdentity, SharedCloud, WithoutNewMachines, convert, filter_boot_log,
-    proto,
+    CallScope, CloudError, ClusterClaim, ClusterGrant, DesiredResource, InventoryItem, LoadBalancerSpec,
+    MachineSpec, ResourceKind, ResourceSpec, ServerIdentity, SharedCloud, WithoutNewMachines, convert,
+    filter_boot_log, proto,
 };
 
 /// Maximum concurrent calls per connection. A cell uses one connection for thousands of clusters, and clouds
@@ -177,6 +177,35 @@ impl ProviderService {
     }
 }
 
+/// Lets `spec` name another cluster's snapshot only if `grant` lists it with that owner. A volume that exists no longer
+/// needs its snapshot, so without a grant the call goes on as one that can create nothing.
+async fn check_snapshot_grant(
+    cloud: &SharedCloud,
+    grant: &ClusterGrant,
+    spec: &mut ResourceSpec,
+) -> Result<(), CloudError> {
+    let DesiredResource::Volume(volume) = &mut spec.desired else { return Ok(()) };
+    let Some(owner) = volume.snapshot_owner.filter(|owner| *owner != spec.cluster) else { return Ok(()) };
+    let snapshot_id = volume.snapshot_id.clone().unwrap_or_default();
+    if grant.snapshots.get(&snapshot_id) == Some(&owner) {
+        return Ok(());
+    }
+
+    volume.snapshot_id = None;
+    volume.snapshot_owner = None;
+    if spec.id.is_none() {
+        let volumes = cloud.list_resources(spec.cluster, ResourceKind::Volume).await?;
+        let existing = volumes.into_iter().find(|listed| listed.client_token == spec.client_token);
+        let existing = existing.ok_or_else(|| {
+            CloudError::Invalid(format!(
+                "this cluster has no grant for snapshot {snapshot_id:?}; a new grant takes a few seconds to arrive"
+            ))
+        })?;
+        spec.id = Some(existing.id);
+    }
+    Ok(())
+}
+
 #[tonic::async_trait]
 impl Provider for ProviderService {
     async fn describe(
@@ -315,7 +344,9 @@ impl Provider for ProviderService {
         let cell = Caller::of(&request)?.cell()?;
         let mut spec: ResourceSpec = parse_json(&request.get_ref().json)?;
         spec.tags = convert::parse_tags(spec.tags)?;
-        let cloud = self.for_cell(&cell, spec.cluster)?;
+        let grant = self.grant(&cell, spec.cluster)?;
+        let cloud = self.with_grant(&grant);
+        check_snapshot_grant(&cloud, &grant, &mut spec).await?;
         let json = to_json(&cloud.ensure_resource(&spec).await?);
         Ok(Response::new(proto::EnsureResourceResponse { json }))
     }
@@ -344,6 +375,18 @@ impl Provider for ProviderService {
         let cloud = self.for_either(caller, cluster)?;
         cloud.delete_resource(cluster, kind, &request.id).await?;
         Ok(Response::new(proto::DeleteResourceResponse {}))
+    }
+
+    async fn hand_over_volume(
+        &self,
+        request: Request<proto::HandOverVolumeRequest>,
+    ) -> Result<Response<proto::HandOverVolumeResponse>, Status> {
+        let cloud = self.for_manager(Caller::of(&request)?)?;
+        let request = request.into_inner();
+        let cluster = convert::parse_cluster_id(&request.cluster_id)?;
+        base_telemetry::record_cluster(cluster);
+        cloud.hand_over_volume(cluster, &request.id).await?;
+        Ok(Response::new(proto::HandOverVolumeResponse {}))
     }
 
     async fn check_account(

@@ -14,12 +14,14 @@ use futures::future::LocalBoxFuture;
 
 use crate::CloudError;
 use crate::model::*;
-pub use crate::suite_volumes::volumes;
+pub use crate::suite_volumes::{forked_volumes, handover, volumes};
 use crate::{DesiredResource, ResourceKind, ResourceSpec, ResourceState};
 
 /// The provider under test and the settings for testing it.
 pub struct SuiteHarness {
     pub cloud: SharedCloud,
+    /// The client for the calls that need a manager, if `cloud` cannot make them.
+    pub manager: Option<SharedCloud>,
     /// Join parameters. They must belong to a real cluster if the provider requires that.
     pub join: JoinParameters,
     /// Maximum time to wait for a resource to reach a state.
@@ -34,6 +36,7 @@ impl SuiteHarness {
     pub fn new(cloud: SharedCloud) -> SuiteHarness {
         SuiteHarness {
             cloud,
+            manager: None,
             join: JoinParameters::default(),
             timeout: Duration::from_secs(10),
             targets: Vec::new(),

@@ -52,6 +52,7 @@ fn grant_for(cell: FleetMemberId) -> ClusterGrant {
         scope: own_account(),
         accounts_revision: 1,
         is_denied: false,
+        snapshots: Default::default(),
     }
 }
 
@@ -105,7 +106,8 @@ impl ServedProvider {
         }
         let clusters = Mutex::new(clusters);
         let new_cluster = Box::new(move || clusters.lock().pop_first().unwrap().1);
-        SuiteHarness { new_cluster, ..SuiteHarness::new(Arc::new(self.cell.clone())) }
+        let manager: Option<SharedCloud> = Some(Arc::new(self.manager.clone()));
+        SuiteHarness { new_cluster, manager, ..SuiteHarness::new(Arc::new(self.cell.clone())) }
     }
 }
 
@@ -213,6 +215,7 @@ async fn try_every_call(cell: &RemoteProvider, cloud: SharedCloud, cluster: Clus
             cloud.ensure_resource(&volume).await.map(drop),
             cloud.list_resources(cluster, ResourceKind::Volume).await.map(drop),
             cloud.delete_resource(cluster, ResourceKind::Volume, "unknown").await,
+            cloud.hand_over_volume(cluster, "unknown").await,
             cloud.check_account().await.map(drop),
             cloud.list_inventory().await.map(drop),
             cloud.delete_inventory_item(&item).await,
@@ -239,24 +242,24 @@ async fn a_shared_cell_may_act_only_for_the_clusters_that_it_hosts() {
     let blue = "blue".parse().unwrap();
 
     for (case, grant, expected) in [
-        ("its cluster", Some(hosted()), "yyyyyyyyyyyymmmm"),
-        ("a cluster of other cells", Some(grant_for(FleetMemberId::generate())), "nnnnnnnnnnnnmmmm"),
-        ("a cluster that has left the fleet", None, "nnnnnnnnnnnnmmmm"),
+        ("its cluster", Some(hosted()), "yyyyyyyyyyyymmmmm"),
+        ("a cluster of other cells", Some(grant_for(FleetMemberId::generate())), "nnnnnnnnnnnnmmmmm"),
+        ("a cluster that has left the fleet", None, "nnnnnnnnnnnnmmmmm"),
         (
             "a grant with an older account",
             Some(ClusterGrant { accounts_revision: 0, ..hosted() }),
-            "nnnnnnnnnnnnmmmm",
+            "nnnnnnnnnnnnmmmmm",
         ),
         (
             "a grant with a newer account",
             Some(ClusterGrant { accounts_revision: 2, ..hosted() }),
-            "yyyyyyyyyyyymmmm",
+            "yyyyyyyyyyyymmmmm",
         ),
-        ("a denied provider", Some(ClusterGrant { is_denied: true, ..hosted() }), "ydyyyydyydyymmmm"),
+        ("a denied provider", Some(ClusterGrant { is_denied: true, ..hosted() }), "ydyyyydyydyymmmmm"),
         (
             "an unlisted organization",
             Some(ClusterGrant { organization_name: blue, ..hosted() }),
-            "ydyyyyyyydyymmmm",
+            "ydyyyyyyydyymmmmm",
         ),
     ] {
         let cluster = ClusterId::generate();
@@ -289,13 +292,13 @@ async fn a_cell_cannot_choose_the_account_or_borrow_another_grant() {
     let disguises: [SharedCloud; 3] =
         [in_scope(&cell, &foreign_grant.scope), in_scope(&cell, &CallScope::default()), claiming(own)];
     for cloud in disguises {
-        assert_eq!(try_every_call(&served.cell, cloud.clone(), foreign).await, "ynnnnnnnnnnnmmmm");
+        assert_eq!(try_every_call(&served.cell, cloud.clone(), foreign).await, "ynnnnnnnnnnnmmmmm");
         assert_ne!(served.fake.last_scope(), foreign_grant.scope);
-        assert_eq!(try_every_call(&served.cell, cloud, own).await, "yyyyyyyyyyyymmmm");
+        assert_eq!(try_every_call(&served.cell, cloud, own).await, "yyyyyyyyyyyymmmmm");
         assert_eq!(served.fake.last_scope(), own_grant.scope);
     }
 
-    assert_eq!(try_every_call(&served.cell, claiming(foreign), own).await, "nyyyyyyyyyyymmmm");
+    assert_eq!(try_every_call(&served.cell, claiming(foreign), own).await, "nyyyyyyyyyyymmmmm");
     assert_eq!(served.fake.last_scope(), own_grant.scope);
 }
 
@@ -475,6 +478,66 @@ async fn fake_passes_volume_suite_over_grpc() {
     suite::volumes(&served.harness().await).await;
     assert!(served.fake.resources().is_empty());
     tasks.stop(std::time::Duration::from_secs(5)).await;
+}
+
+#[tokio::test]
+async fn fake_passes_the_suites_of_forked_volumes_and_the_handover() {
+    let fake = FakeProvider::with_all_features();
+    let harness = SuiteHarness::new(fake.shared());
+    suite::forked_volumes(&harness).await;
+    let id = suite::handover(&harness).await;
+    assert_eq!((fake.resources(), fake.handed_over_volumes()), (vec![], vec![id]));
+}
+
+#[tokio::test]
+async fn a_cell_needs_a_grant_for_each_snapshot_of_another_cluster() {
+    let tasks = TaskGroup::new();
+    let (_, served) = ServedProvider::new(&tasks).await;
+    let source = ClusterId::generate();
+    let fork = ClusterId::generate();
+    let request = |cluster, token: &str, desired| ResourceSpec {
+        cluster,
+        client_token: token.parse().unwrap(),
+        id: None,
+        name: String::new(),
+        tags: BTreeMap::new(),
+        desired,
+    };
+    let original = DesiredResource::Volume(VolumeSpec { size_bytes: 7, ..VolumeSpec::default() });
+    let volume_id = served.fake.ensure_resource(&request(source, "data", original)).await.unwrap().id;
+    let of_volume = DesiredResource::Snapshot { volume_id, retain: false };
+    let snapshot = served.fake.ensure_resource(&request(source, "fork", of_volume)).await.unwrap().id;
+
+    let filled = VolumeSpec {
+        snapshot_id: Some(snapshot.clone()),
+        snapshot_owner: Some(source),
+        ..VolumeSpec::default()
+    };
+    let mut spec = request(fork, "data", DesiredResource::Volume(filled));
+    let grant = async |snapshots: &[(&str, ClusterId)]| {
+        let snapshots = snapshots.iter().map(|(id, owner)| ((*id).to_owned(), *owner)).collect();
+        served.set_grant(fork, Some(ClusterGrant { snapshots, ..grant_for(served.cell_id) })).await;
+    };
+
+    for granted in [&[][..], &[("another", source)], &[(&snapshot, ClusterId::generate())]] {
+        grant(granted).await;
+        let refusal = served.cell.ensure_resource(&spec).await.unwrap_err();
+        assert!(refusal.is_outcome_certain() && refusal.to_string().contains("no grant"), "{refusal}");
+        assert_eq!(served.fake.resources().len(), 2, "{granted:?}");
+    }
+
+    grant(&[(&snapshot, source)]).await;
+    let copy = served.cell.ensure_resource(&spec).await.unwrap();
+    assert_eq!((copy.cluster, copy.size_bytes), (fork, 7));
+
+    // The volume needs no grant once it exists, and a lost one is not replaced.
+    grant(&[]).await;
+    assert_eq!(served.cell.ensure_resource(&spec).await.unwrap(), copy);
+    spec.id = Some(copy.id.clone());
+    assert_eq!(served.cell.ensure_resource(&spec).await.unwrap(), copy);
+    served.cell.delete_resource(fork, ResourceKind::Volume, &copy.id).await.unwrap();
+    served.cell.ensure_resource(&spec).await.unwrap_err();
+    assert_eq!(served.fake.resources().len(), 2);
 }
 
 #[tokio::test]

@@ -15,6 +15,7 @@ mod inventory;
 mod machines;
 mod networks;
 mod proxy;
+mod volume_copy;
 mod volumes;
 
 use std::net::{IpAddr, SocketAddr};
@@ -347,6 +348,9 @@ impl CloudProvider for LocalProvider {
             ResourceKind::Network => self.delete_network(cluster, id).await,
             ResourceKind::Volume | ResourceKind::Snapshot => self.delete_storage(cluster, kind, id).await,
         }
+    }
+    async fn hand_over_volume(&self, cluster: ClusterId, id: &str) -> Result<(), CloudError> {
+        self.hand_over_storage(cluster, id).await
     }
 }
 

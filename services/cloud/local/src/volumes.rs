@@ -3,12 +3,16 @@
 //! Each has a directory with its record and its data. An attached volume also has a link to its device, named after the
 //! machine. Nodes use only that link, because the kernel gives the number of a released device to the next volume.
 //! The kernel releases a device when its last user closes it, so even a killed provider leaves none behind.
+//!
+//! A resource exists only once it has its record, which is written after its data. The directory of a volume that is
+//! handed over moves to [`HANDED_OVER_DIR`].
+//!
+//! Not here: copying the data of a volume that is in use (`volume_copy`).
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::sync::Arc;
 
 use anyhow::{Context, Result, ensure};
@@ -21,23 +25,20 @@ use cloud_interface::{
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use crate::{LocalProvider, resource_id};
+use crate::{LocalProvider, resource_id, volume_copy};
 
 const RECORD_FILE: &str = "record.json";
 const DATA_FILE: &str = "data.img";
+/// Exists beside an unfinished snapshot, and holds the ID of the volume that may be frozen for it.
+const FROZEN_FILE: &str = "frozen";
+/// It is beside the store's directory, so that no release of the provider lists or removes its contents.
+const HANDED_OVER_DIR: &str = "handed-over";
 
 /// Files are sparse, so these limits only stop a runaway script.
 const MAX_RESOURCES: usize = 512;
 const MAX_VOLUME_BYTES: u64 = 1 << 40;
 /// A smaller ext4 file system has almost no room next to its journal.
 const MIN_VOLUME_BYTES: u64 = 16 << 20;
-
-/// Copies `$1` to `$2` while the file system of the directory on standard input is frozen. This is a process of its
-/// own, so that the file system thaws even if the provider is killed.
-const FROZEN_COPY: &str = r#"trap '' HUP INT TERM PIPE
-fsfreeze --freeze /proc/self/fd/0 || exit
-cp --sparse=always --reflink=auto -- "$1" "$2"; status=$?
-fsfreeze --unfreeze /proc/self/fd/0 && exit $status"#;
 
 #[derive(Serialize, Deserialize)]
 struct StorageRecord {
@@ -85,6 +86,11 @@ impl LocalProvider {
         self.with_volumes(move |store| store.delete(cluster, kind, &id, &machines)).await
     }
 
+    pub(crate) async fn hand_over_storage(&self, cluster: ClusterId, id: &str) -> Result<(), CloudError> {
+        let id = id.to_owned();
+        self.with_volumes(move |store| store.hand_over(cluster, &id)).await
+    }
+
     pub(crate) fn storage_inventory(&self) -> Vec<InventoryItem> {
         let item = |StorageRecord { resource, retain }| InventoryItem {
             kind: if resource.kind == ResourceKind::Volume { "volume" } else { "snapshot" }.to_owned(),
@@ -127,7 +133,7 @@ impl VolumeStore {
             let path = entry?.path();
             // A creation or a deletion was interrupted.
             if path.is_dir() && !path.join(RECORD_FILE).try_exists()? {
-                fs::remove_dir_all(&path)?;
+                store.discard(&path)?;
             }
         }
         for StorageRecord { resource, .. } in store.records()? {
@@ -153,23 +159,18 @@ impl VolumeStore {
     fn records(&self) -> Result<Vec<StorageRecord>> {
         let mut records = Vec::new();
         for entry in fs::read_dir(&self.dir)? {
-            records.extend(self.read(&entry?.file_name().to_string_lossy())?);
+            records.extend(read_record(&self.dir, &entry?.file_name().to_string_lossy())?);
         }
         Ok(records)
     }
 
-    fn read(&self, id: &str) -> Result<Option<StorageRecord>> {
-        if id.is_empty() || !id.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-') {
-            return Ok(None);
-        }
-        let text = base_files::read_text(&self.dir.join(id).join(RECORD_FILE))?;
-        text.map(|text| serde_json::from_str(&text))
-            .transpose()
-            .with_context(|| format!("failed to read {id}"))
+    fn read_owned(&self, cluster: ClusterId, kind: ResourceKind, id: &str) -> Result<Option<StorageRecord>> {
+        let record = read_record(&self.dir, id)?;
+        Ok(record.filter(|record| record.resource.cluster == cluster && record.resource.kind == kind))
     }
 
-    fn read_owned(&self, cluster: ClusterId, kind: ResourceKind, id: &str) -> Result<Option<StorageRecord>> {
-        Ok(self.read(id)?.filter(|record| record.resource.cluster == cluster && record.resource.kind == kind))
+    fn handed_over_dir(&self) -> PathBuf {
+        self.dir.with_file_name(HANDED_OVER_DIR)
     }
 
     fn write(&self, record: &StorageRecord) -> Result<()> {
@@ -196,7 +197,7 @@ impl VolumeStore {
         let mut record = match (self.read_owned(spec.cluster, kind, &id)?, &spec.id) {
             (Some(record), _) => record,
             (None, Some(id)) => return Err(invalid(format!("{id} no longer exists")).into()),
-            (None, None) => self.create(&devices, spec, id)?,
+            (None, None) => self.create(spec, id)?,
         };
 
         match &spec.desired {
@@ -213,56 +214,96 @@ impl VolumeStore {
         Ok(record.resource)
     }
 
-    fn create(&self, devices: &LoopDevices, spec: &ResourceSpec, id: String) -> Result<StorageRecord> {
-        let (source, zone) = match &spec.desired {
+    fn create(&self, spec: &ResourceSpec, id: String) -> Result<StorageRecord> {
+        let (source, zone, retain) = match &spec.desired {
             DesiredResource::Volume(volume) => {
                 if let Some(key) = volume.parameters.keys().next() {
                     return Err(invalid(format!("the StorageClass parameter {key} is not supported")).into());
                 }
-                (volume.snapshot_id.as_ref().map(|id| (ResourceKind::Snapshot, id)), volume.zone.clone())
+                let owner = volume.snapshot_owner.unwrap_or(spec.cluster);
+                let source = volume.snapshot_id.as_deref().map(|id| (owner, ResourceKind::Snapshot, id));
+                (source, volume.zone.clone(), volume.retain)
             }
-            DesiredResource::Snapshot { volume_id, .. } => {
-                (Some((ResourceKind::Volume, volume_id)), String::new())
+            DesiredResource::Snapshot { volume_id, retain } => {
+                (Some((spec.cluster, ResourceKind::Volume, volume_id.as_str())), String::new(), *retain)
             }
             DesiredResource::Network => return Err(invalid("a network is not storage".to_owned()).into()),
         };
 
-        if let Some((kind, source)) = source {
-            let is_owned = self.read_owned(spec.cluster, kind, source)?.is_some();
+        if let Some((owner, kind, source)) = source {
+            let is_owned = self.read_owned(owner, kind, source)?.is_some();
             ensure!(is_owned, invalid(format!("the cluster has no volume or snapshot {source}")));
         }
+        // The ID follows from the token, and two volumes must not share it.
+        ensure!(!self.handed_over_dir().join(&id).try_exists()?, CloudError::handed_over(&id));
         let limit = format!("this provider supports at most {MAX_RESOURCES} volumes and snapshots");
         ensure!(fs::read_dir(&self.dir)?.count() < MAX_RESOURCES, CloudError::Exhausted(limit));
 
         let dir = self.dir.join(&id);
-        let data = self.data(&id);
+        let created = self.fill(&id, source.map(|(_, _, source)| source)).and_then(|size_bytes| {
+            let resource = CloudResource {
+                kind: spec.desired.kind(),
+                id,
+                cluster: spec.cluster,
+                client_token: spec.client_token.clone(),
+                state: ResourceState::Ready,
+                message: String::new(),
+                created_at: self.clock.now(),
+                size_bytes,
+                zone,
+                attachment: None,
+            };
+            let record = StorageRecord { resource, retain };
+            self.write(&record).map(|()| record)
+        });
+        // A partial copy may have filled the host's disk.
+        if created.is_err() {
+            self.discard(&dir)?;
+        }
+        created
+    }
+
+    /// Durably creates the data file of `id`, empty or as a copy of that of `source`. Returns its size.
+    fn fill(&self, id: &str, source: Option<&str>) -> Result<u64> {
+        let dir = self.dir.join(id);
         base_files::ensure_private_dir(&dir)?;
-        let filled = match source {
-            Some((_, source)) => copy(&self.data(source), devices.get(source), &data),
-            None => File::create(&data).and_then(|file| file.set_len(MIN_VOLUME_BYTES)).map_err(Into::into),
-        };
-        if let Err(error) = filled {
-            // A partial copy may have filled the host's disk.
-            fs::remove_dir_all(&dir)?;
-            return Err(error);
+        let data = File::create_new(self.data(id))?;
+
+        match source {
+            Some(source) => {
+                let device = self.open_device(source)?;
+                let record_freeze = || fs::write(dir.join(FROZEN_FILE), source);
+                volume_copy::copy(&self.data(source), device.as_ref(), &data, record_freeze)?;
+            }
+            None => data.set_len(MIN_VOLUME_BYTES)?,
+        }
+        if dir.join(FROZEN_FILE).try_exists()? {
+            fs::remove_file(dir.join(FROZEN_FILE))?;
         }
 
-        File::open(&data)?.sync_all()?;
+        data.sync_all()?;
         File::open(&self.dir)?.sync_all()?;
+        Ok(data.metadata()?.len())
+    }
 
-        let resource = CloudResource {
-            kind: spec.desired.kind(),
-            id,
-            cluster: spec.cluster,
-            client_token: spec.client_token.clone(),
-            state: ResourceState::Ready,
-            message: String::new(),
-            created_at: self.clock.now(),
-            size_bytes: fs::metadata(&data)?.len(),
-            zone,
-            attachment: None,
-        };
-        Ok(StorageRecord { resource, retain: false })
+    /// Removes the directory of an unfinished creation or deletion, and thaws the volume that was being copied into it.
+    fn discard(&self, dir: &Path) -> Result<()> {
+        if let Some(source) = base_files::read_text(&dir.join(FROZEN_FILE))?
+            && let Some(device) = self.open_device(&source)?
+        {
+            volume_copy::thaw(&device, dir);
+        }
+        Ok(fs::remove_dir_all(dir)?)
+    }
+
+    /// Opens the volume's loop device, if it has one. A machine may still use it after a detachment has begun.
+    fn open_device(&self, id: &str) -> Result<Option<File>> {
+        let path = self.loop_device(id)?;
+        if path.is_empty() {
+            return Ok(None);
+        }
+        let device = File::open(&path)?;
+        Ok((self.loop_device(id)? == path).then_some(device))
     }
 
     fn expand(&self, devices: &LoopDevices, volume: &mut CloudResource, size_bytes: u64) -> Result<()> {
@@ -354,6 +395,38 @@ impl VolumeStore {
         fs::remove_file(self.dir.join(id).join(RECORD_FILE))?;
         Ok(fs::remove_dir_all(self.dir.join(id))?)
     }
+
+    fn hand_over(&self, cluster: ClusterId, id: &str) -> Result<()> {
+        let _devices = self.devices.lock();
+        let target = self.handed_over_dir();
+        match self.read_owned(cluster, ResourceKind::Volume, id)? {
+            Some(record) => {
+                ensure!(record.resource.attachment.is_none(), CloudError::still_attached(id));
+                base_files::ensure_private_dir(&target)?;
+                fs::rename(self.dir.join(id), target.join(id))?;
+                base_files::sync_parent(&target.join(id))?;
+            }
+            None => {
+                let earlier = read_record(&target, id)?.filter(|record| record.resource.cluster == cluster);
+                ensure!(earlier.is_some(), CloudError::no_volume(id));
+            }
+        }
+
+        // An earlier call may have ended between the rename and these.
+        for dir in [&target, &target.with_file_name(""), &self.dir] {
+            File::open(dir)?.sync_all()?;
+        }
+        Ok(())
+    }
+}
+
+/// Reads the record of `id` below `dir`.
+fn read_record(dir: &Path, id: &str) -> Result<Option<StorageRecord>> {
+    if id.is_empty() || !id.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-') {
+        return Ok(None);
+    }
+    let text = base_files::read_text(&dir.join(id).join(RECORD_FILE))?;
+    text.map(|text| serde_json::from_str(&text)).transpose().with_context(|| format!("failed to read {id}"))
 }
 
 fn invalid(message: String) -> CloudError {
@@ -365,42 +438,10 @@ fn remove_link(link: &Path) -> std::io::Result<()> {
 }
 
 /// Runs a program and returns its trimmed output.
-fn run(command: &mut Command) -> Result<String> {
+pub(crate) fn run(command: &mut Command) -> Result<String> {
     let program = command.get_program().to_string_lossy().into_owned();
     let output = command.env("PATH", node_network::search_path()).output();
     let output = output.with_context(|| format!("failed to run {program}"))?;
     ensure!(output.status.success(), "{program} failed: {}", String::from_utf8_lossy(&output.stderr).trim());
     Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
-}
-
-/// Copies a data file. If `device` has a mounted file system, its writers wait, so that the copy shows one moment.
-fn copy(source: &Path, device: Option<&File>, target: &Path) -> Result<()> {
-    let mut command = Command::new("cp");
-    command.args(["--sparse=always", "--reflink=auto", "--"]);
-    if let Some(device) = device {
-        device.sync_all()?;
-        if let Some(directory) = open_mount(device.metadata()?.rdev()) {
-            command = Command::new("sh");
-            command.args(["-c", FROZEN_COPY, "sh"]).stdin(Stdio::from(directory));
-        }
-    }
-    run(command.arg(source).arg(target)).map(drop)
-}
-
-/// Opens a directory of the file system on the loop device `device_number`. It is mounted only in the namespaces of a
-/// machine, which are reached through their processes.
-fn open_mount(device_number: u64) -> Option<File> {
-    let open_in = |process: PathBuf| {
-        let mounts = base_files::mountinfo::read(&process).ok()?;
-        // Loop devices have the major number 7.
-        let paths = mounts
-            .iter()
-            .filter(|mount| mount.device.starts_with("7:"))
-            .filter_map(|mount| Some(process.join("root").join(mount.mount_point.strip_prefix("/").ok()?)));
-        let mut directories = paths.filter(|path| path.is_dir()).filter_map(|path| File::open(path).ok());
-        // Check the open directory. Freezing the host's own file system would stop the host.
-        directories
-            .find(|directory| directory.metadata().is_ok_and(|metadata| metadata.dev() == device_number))
-    };
-    fs::read_dir("/proc").ok()?.flatten().map(|entry| entry.path()).find_map(open_in)
 }

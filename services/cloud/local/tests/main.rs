@@ -20,6 +20,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 
 mod balancer_options;
+mod snapshots;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -442,6 +443,9 @@ async fn machines_pass_conformance_suite_and_leave_nothing() {
     };
     suite::machines(&harness).await;
     suite::volumes(&harness).await;
+    suite::forked_volumes(&harness).await;
+    let handed_over = config.data_dir.join("handed-over").join(suite::handover(&harness).await);
+    assert_eq!(std::fs::read_dir(config.data_dir.join("volumes")).unwrap().count(), 0);
     assert_eq!(namespaces(&name).await, 0, "after the suite");
 
     // A restarted provider finds its machines again, and they count toward its limit.
@@ -502,6 +506,7 @@ async fn machines_pass_conformance_suite_and_leave_nothing() {
         0,
         "no directory is left"
     );
+    assert!(handed_over.join("data.img").exists(), "a restart must keep a volume that was handed over");
     local.stop().await;
     bridge.remove().await.unwrap();
 }

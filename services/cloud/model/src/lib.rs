@@ -8,6 +8,7 @@
 mod pool;
 mod request;
 mod scope;
+mod snapshots;
 
 pub use pool::{
     AutoscalingConfig, CapacityType, MachineSettings, NodePoolConfig, NodeSettings, RegistryMirror,
@@ -17,6 +18,7 @@ pub use scope::{
     ApplicationCredential, AssumedRole, CallScope, CloudAccess, CloudDirectives, CredentialKind,
     MachinePrices,
 };
+pub use snapshots::{VolumeCopies, VolumeCopy, VolumeSnapshotSettings};
 
 /// Returns true if `value` is the default of its type. Use it with `skip_serializing_if`.
 pub fn is_default<T: Default + PartialEq>(value: &T) -> bool {

@@ -204,7 +204,7 @@ fn collect_set_fields(path: &str, value: &Value, fields: &mut Vec<String>) {
 }
 
 /// Also accepts `2.0`, which JSON Schema counts as an integer.
-fn whole_number<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u32>, D::Error> {
+pub(crate) fn whole_number<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u32>, D::Error> {
     match Option::<f64>::deserialize(deserializer)? {
         Some(number) if number.fract() != 0.0 || !(0.0..=f64::from(u32::MAX)).contains(&number) => {
             Err(D::Error::custom(format!("{number} is not a whole number from 0 to {}", u32::MAX)))

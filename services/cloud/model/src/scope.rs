@@ -18,6 +18,8 @@ pub struct CloudDirectives {
     pub accounts_revision: u64,
     /// Empty unless the cluster has an autoscaled pool.
     pub machine_prices: MachinePrices,
+    #[serde(skip_serializing_if = "crate::is_default")]
+    pub volume_copies: crate::VolumeCopies,
 }
 
 /// Hourly prices by machine type, in millionths of the fleet's currency. A type may have no price.

@@ -196,6 +196,10 @@ impl CloudProvider for OpenStackProvider {
         }
     }
 
+    async fn hand_over_volume(&self, cluster: ClusterId, id: &str) -> Result<(), CloudError> {
+        self.hand_over(cluster, id).await
+    }
+
     async fn check_account(&self) -> Result<AccountCheck, CloudError> {
         self.check_scope().await
     }

@@ -101,6 +101,11 @@ pub(crate) fn caller_tags(mut tags: ResourceTags) -> ResourceTags {
     tags
 }
 
+/// Returns true for the key of a tag that the provider or a cell sets.
+pub(crate) fn is_ours(key: &str) -> bool {
+    key.starts_with(PREFIX) || key.starts_with("roadstead-")
+}
+
 /// Returns each tag as `KEY=VALUE`.
 pub(crate) fn to_pairs(tags: &ResourceTags) -> Vec<String> {
     tags.iter().map(|(key, value)| limit_length(&format!("{key}={value}"))).collect()

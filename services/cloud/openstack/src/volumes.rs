@@ -4,7 +4,8 @@
 //! `in-use` is only reported: the provider never resets it, and never forces its detachment or deletion.
 //!
 //! Cinder cannot delete a volume that has snapshots, but a snapshot must outlive its volume. Such a volume gets the tag
-//! [`DELETED_TAG`], is no longer listed, and is deleted together with its last snapshot.
+//! [`DELETED_TAG`], is no longer listed, and is deleted together with its last snapshot. That cascade never reaches a
+//! volume that was created from a snapshot. Some backends refuse to delete the snapshot while such a volume exists.
 
 use base_clock::Timestamp;
 use base_ids::ClusterId;
@@ -32,6 +33,10 @@ const RETAIN_TAG: &str = "roadstead:retain";
 const DELETED_TAG: &str = "roadstead:deleted";
 /// The zone of the machines that can use the volume. Cinder's zone may have another name.
 const ZONE_TAG: &str = "roadstead:zone";
+/// The ID of the snapshot from which a volume was created. Cinder cannot list volumes by their snapshot.
+const SOURCE_TAG: &str = "roadstead:snapshot";
+/// Marks a snapshot with volumes whose deletion Cinder has accepted once.
+const DELETION_TAG: &str = "roadstead:deletion-requested";
 /// The length of a virtio disk's serial number, which Nova fills with the start of the volume's ID.
 const SERIAL_LENGTH: usize = 20;
 
@@ -45,6 +50,8 @@ pub(crate) struct CinderResource {
     updated_at: Option<String>,
     /// In GiB.
     size: u64,
+    /// Cinder's zone of a volume.
+    availability_zone: Option<String>,
     /// The completed attachments of a volume.
     #[serde(default)]
     attachments: Vec<CinderAttachment>,
@@ -175,9 +182,23 @@ impl OpenStackProvider {
         if !zone.is_empty() {
             fields["availability_zone"] = json!(zone);
         }
-        if let Some(id) = &desired.snapshot_id {
-            self.require_source(spec.cluster, SNAPSHOTS, id).await?;
-            fields["snapshot_id"] = json!(id);
+        let Some(id) = &desired.snapshot_id else {
+            return self.create_storage(spec, desired.retain, fields).await;
+        };
+
+        let _guard = self.locks.lock_name(format!("snapshot {id}")).await;
+        let owner = desired.snapshot_owner.unwrap_or(spec.cluster);
+        let snapshot = self.require_source(owner, SNAPSHOTS, id).await?;
+        fields["snapshot_id"] = json!(id);
+        fields["metadata"][SOURCE_TAG] = json!(id);
+
+        // By default, Cinder creates a volume only in the zone of its snapshot.
+        if desired.snapshot_owner.is_some() && self.config.volume_zone.is_none() {
+            let source: Option<CinderResource> = self.get(VOLUMES, &snapshot.volume_id).await?;
+            if let Some(zone) = source.and_then(|source| source.availability_zone) {
+                fields["availability_zone"] = json!(zone);
+                fields["metadata"][ZONE_TAG] = json!(zone);
+            }
         }
         self.create_storage(spec, desired.retain, fields).await
     }
@@ -197,15 +218,15 @@ impl OpenStackProvider {
         self.create_storage(spec, retain, json!({"volume_id": volume_id, "force": true})).await
     }
 
-    /// Checks that the cluster has the volume or snapshot that is to be copied, and that it is ready.
+    /// Returns the volume or snapshot that is to be copied, if the cluster has it, and it is ready.
     async fn require_source(
         &self,
         cluster: ClusterId,
         collection: Collection,
         id: &str,
-    ) -> Result<(), CloudError> {
+    ) -> Result<CinderResource, CloudError> {
         match self.get_storage(cluster, collection, id).await?.filter(|source| !source.is_hidden()) {
-            Some(source) if source.state() == ResourceState::Ready => Ok(()),
+            Some(source) if source.state() == ResourceState::Ready => Ok(source),
             Some(source) => Err(self.busy(&source)),
             None => Err(CloudError::Invalid(format!("the cluster has no {} {id:?}", collection.key))),
         }
@@ -354,10 +375,18 @@ impl OpenStackProvider {
     }
 
     pub(crate) async fn delete_snapshot(&self, cluster: ClusterId, id: &str) -> Result<(), CloudError> {
+        let _copies = self.locks.lock_name(format!("snapshot {id}")).await;
         let Some(snapshot) = self.get_storage(cluster, SNAPSHOTS, id).await? else { return Ok(()) };
         if !self.is_deletable(&snapshot)? {
             return Ok(());
         }
+
+        let copies = self.find_storage(VOLUMES, &[(SOURCE_TAG.to_owned(), id.to_owned())].into()).await?;
+        // Cinder would delete the snapshot while it is still being read.
+        if let Some(copy) = copies.iter().find(|copy| copy.status == "creating") {
+            return Err(self.busy(copy));
+        }
+        let was_refused = snapshot.metadata.contains_key(DELETION_TAG);
 
         let _guard = self.locks.lock_name(format!("volume {}", snapshot.volume_id)).await;
         let mut request = SNAPSHOTS.delete(id);
@@ -372,7 +401,49 @@ impl OpenStackProvider {
                 request = VOLUMES.delete(&volume.id).query("cascade", "true");
             }
         }
-        self.send_if_exists(request).await.map(drop).map_err(retryable)
+        if !copies.is_empty() && !was_refused {
+            self.set_tag(SNAPSHOTS, id, DELETION_TAG, true).await?;
+        }
+        self.send_if_exists(request).await.map_err(retryable)?;
+
+        // A backend that keeps a volume as a clone of its snapshot only makes that snapshot available again.
+        match copies.first().filter(|_| was_refused) {
+            Some(copy) => Err(CloudError::Unavailable(format!(
+                "Cinder keeps the snapshot {id}, because the volume {} was created from it; delete that volume, or \
+                 ask the OpenStack administrator to flatten it",
+                copy.id
+            ))),
+            None => Ok(()),
+        }
+    }
+
+    pub(crate) async fn hand_over(&self, cluster: ClusterId, id: &str) -> Result<(), CloudError> {
+        let volume: Option<CinderResource> = self.get(VOLUMES, id).await?;
+        let volume = volume.filter(|volume| volume.state() != ResourceState::Deleting);
+        let volume = volume.ok_or_else(|| CloudError::no_volume(id))?;
+        if !volume.metadata.keys().any(|key| tags::is_ours(key)) {
+            return Ok(());
+        }
+
+        // Read it again under the locks of attachments and deletions. Nova reserves a volume before it accepts an
+        // attachment, so none can be on its way unseen.
+        let resource = self.to_resource(cluster, ResourceKind::Volume, &volume);
+        let token = resource.ok_or_else(|| CloudError::no_volume(id))?.client_token;
+        let _attachments = self.locks.lock(cluster, token.as_str()).await;
+        let _deletions = self.locks.lock_name(format!("volume {id}")).await;
+        let volume = self.get_storage(cluster, VOLUMES, id).await?.filter(|volume| !volume.is_hidden());
+        let mut volume = volume.ok_or_else(|| CloudError::no_volume(id))?;
+        if volume.attachment().is_some() {
+            return Err(CloudError::still_attached(id));
+        }
+        if volume.status != "available" {
+            return Err(self.busy(&volume));
+        }
+
+        // This request replaces all metadata at once, so no volume keeps only some of its tags.
+        volume.metadata.retain(|key, _| !tags::is_ours(key));
+        let request = VOLUMES.request(Method::PUT, "remove the tags of", &[id, "metadata"]);
+        self.send(request.body(json!({"metadata": volume.metadata}))).await.map(drop).map_err(retryable)
     }
 
     /// Returns true if the resource can be deleted, and false if its deletion has begun.

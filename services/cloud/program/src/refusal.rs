@@ -60,6 +60,9 @@ impl CloudProvider for RefusedAccount {
     async fn delete_resource(&self, _: ClusterId, _: ResourceKind, _: &str) -> Result<(), CloudError> {
         self.refuse()
     }
+    async fn hand_over_volume(&self, _: ClusterId, _: &str) -> Result<(), CloudError> {
+        self.refuse()
+    }
     async fn list_inventory(&self) -> Result<Vec<InventoryItem>, CloudError> {
         self.refuse()
     }

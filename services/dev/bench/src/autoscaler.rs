@@ -160,6 +160,7 @@ pub async fn idle_pools() -> Result<Vec<ResultRow>> {
             metrics: Arc::default(),
             autoscaler: cloud_autoscaler::run,
             recovered_at: None,
+            pruning_time: Arc::new(|| None),
         };
         tokio::spawn(cloud_controllers::run(config, stop.clone()));
 

@@ -68,13 +68,7 @@ impl BackupBench {
         let mut forks = Histogram::<u64>::new(3)?;
         for number in 0..self.forks {
             let (name, started): (Slug, _) = (format!("fork-{number}").parse()?, Instant::now());
-            let request = CreateFork {
-                source: demo.to_string(),
-                name: name.clone(),
-                point: RestoreTarget::Latest.into(),
-                replicas: None,
-                replace_lost_volumes: false,
-            };
+            let request = CreateFork::new(demo.to_string(), name.clone());
             manager.fork(&demo, &request).await?;
             let config = Kubeconfig::parse(&manager.kubeconfig(&demo, &name).await?.kubeconfig)?;
             ApiClient::new(&config)?
@@ -85,8 +79,7 @@ impl BackupBench {
 
         let restore_request = |revision| RestoreCluster {
             point: RestoreTarget::Revision(revision).into(),
-            with_rbac: false,
-            replace_lost_volumes: false,
+            ..RestoreCluster::default()
         };
         let full_revision =
             manager.restore(&demo, &demo, &restore_request(empty_revision)).await?.previous_revision;

@@ -1,10 +1,11 @@
-//! Benchmarks load balancers and machines of the `local` cloud provider, on a fleet that already holds the
-//! data of the earlier benchmarks. Requires root.
+//! Benchmarks load balancers, machines and forks on the `local` cloud provider. The first two use a fleet that already
+//! holds the data of the earlier benchmarks. Requires root.
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, bail};
-use dev_testkit::{ApiClient, TestFleet};
+use anyhow::{Result, bail, ensure};
+use dev_testkit::postgres_pod::{self, first_query, kubectl_for, query};
+use dev_testkit::{ApiClient, FleetOptions, TestFleet};
 use fleet_model::{CreateNodePool, NodePoolState};
 use hdrhistogram::Histogram;
 use serde_json::{Value, json};
@@ -91,4 +92,39 @@ pub async fn machines(fleet: &TestFleet) -> Result<Vec<ResultRow>> {
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
+}
+
+/// Measures the time until PostgreSQL answers in a new cluster with an empty volume, and in a fork with 100 MiB of rows.
+pub fn fork_with_data(binary: &std::path::Path) -> Result<Vec<ResultRow>> {
+    let fleet = &TestFleet::start_binary(binary, FleetOptions::default())?;
+    let started = Instant::now();
+    fleet.cli("cluster create shop --org demo")?;
+    // Building the image is no part of the time. Both clusters' machines import it.
+    let building = Instant::now();
+    postgres_pod::load_image(fleet, "shop")?;
+    let build_time = building.elapsed();
+    fleet.cli("nodepool create workers --org demo --cluster shop --size 1 --wait=false")?;
+    let source = kubectl_for(fleet, "shop")?;
+    source.ok_with(&["apply", "-f", "-"], postgres_pod::MANIFEST)?;
+    first_query(&source, "SELECT 1")?;
+    let new_cluster = started.elapsed() - build_time;
+
+    query(
+        &source,
+        "CREATE TABLE orders AS SELECT id, repeat(md5(id::text), 32) AS note FROM generate_series(1, 102400) id",
+    )?;
+    let started = Instant::now();
+    fleet.cli("cluster fork shop --org demo --name copy --with-volumes --nodes 1")?;
+    let copied = first_query(&kubectl_for(fleet, "copy")?, "SELECT sum(length(note)) FROM orders")?;
+    let fork = started.elapsed();
+    ensure!(copied == (100 << 20).to_string(), "the fork has {copied} bytes");
+
+    Ok(vec![
+        ResultRow::new("new cluster with an empty volume to first query", millis(micros(new_cluster)), ""),
+        ResultRow::new(
+            "fork with 100 MiB of data to first query",
+            millis(micros(fork)),
+            "at most twice that",
+        ),
+    ])
 }

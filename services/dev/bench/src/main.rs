@@ -67,6 +67,7 @@ const SECTIONS: &[&str] = &[
     "restart",
     "audit",
     "backup",
+    "fork",
     "services",
     "node",
     "stock-node",
@@ -281,6 +282,9 @@ fn main() -> Result<()> {
     }
     if arguments.is_selected("backup") {
         results.record("backup", runtime.block_on(arguments.backup.run(&arguments.binary)));
+    }
+    if arguments.is_selected("fork") && dev_testkit::is_root() {
+        results.record("fork with data", cloud::fork_with_data(&arguments.binary));
     }
 
     if arguments.is_selected("scheduling") {

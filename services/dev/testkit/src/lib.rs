@@ -12,6 +12,7 @@ mod isolation;
 mod kubectl;
 mod machine;
 mod postgres;
+pub mod postgres_pod;
 mod process;
 mod s3;
 mod scenarios;

@@ -201,7 +201,7 @@ fn as_user(command: &mut Command, user: Option<&User>) {
 }
 
 /// Returns the program directory of the newest installed version.
-fn programs() -> Result<PathBuf> {
+pub(crate) fn programs() -> Result<PathBuf> {
     let versions = std::fs::read_dir(PROGRAMS)
         .with_context(|| format!("{PROGRAMS} is missing; run `cargo xtask packages`"))?;
     versions

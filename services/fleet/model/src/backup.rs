@@ -3,12 +3,13 @@
 use std::fmt;
 use std::str::FromStr;
 
-use base_ids::{ClusterId, Slug};
+use base_ids::{ClusterId, OperationId, Slug};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::Cluster;
+use crate::confinement::Confinement;
 
 /// Selects a state in a cluster's backup. Its text form is `latest`, a revision, or an RFC 3339 time.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -74,7 +75,7 @@ pub struct RestorePoints {
 }
 
 /// Request to restore a cluster to an earlier state. Nodes, tokens and keys are not changed.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RestoreCluster {
     /// The state to restore: `latest`, a revision, an RFC 3339 time, or `before:REVISION` for the state before the
@@ -84,9 +85,57 @@ pub struct RestoreCluster {
     /// Also restore RBAC roles and bindings. This can bring back permissions that were removed since.
     #[serde(default)]
     pub with_rbac: bool,
+    /// Also take the data back: each claim gets a new cloud volume from its latest snapshot before the point. The
+    /// replaced volumes are kept. The request is refused if a volume has no such snapshot.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub with_volumes: bool,
     /// Give new, empty volumes to the claims whose data is gone. Otherwise their pods cannot start.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub replace_lost_volumes: bool,
+}
+
+/// The choices of a request that its plan depends on, as the manager passes them to a cell. [`RestoreCluster`] and
+/// [`CreateFork`] describe the fields.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RestoreChoices {
+    pub replace_lost_volumes: bool,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub with_volumes: bool,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub run_jobs: bool,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub share_volumes: bool,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub allow_outbound: bool,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub allow_public_load_balancers: bool,
+}
+
+impl RestoreChoices {
+    /// Returns the text that a request to a cell and a fork's origin carry.
+    pub fn to_json(self) -> String {
+        // Serializing cannot fail, because all keys are strings.
+        serde_json::to_string(&self).unwrap_or_default()
+    }
+
+    /// Parses that text. Release 0.1.0 leaves it empty, and has `replace_lost_volumes` in a field of its own.
+    ///
+    /// # Errors
+    /// Fails if `json` is malformed.
+    pub fn from_json(json: &str, replace_lost_volumes: bool) -> Result<RestoreChoices, serde_json::Error> {
+        match json {
+            "" => Ok(RestoreChoices { replace_lost_volumes, ..RestoreChoices::default() }),
+            json => serde_json::from_str(json),
+        }
+    }
+}
+
+impl RestoreCluster {
+    pub fn choices(&self) -> RestoreChoices {
+        let RestoreCluster { with_volumes, replace_lost_volumes, .. } = *self;
+        RestoreChoices { with_volumes, replace_lost_volumes, ..RestoreChoices::default() }
+    }
 }
 
 /// Request to restore a deleted object, together with the objects that it contained or owned.
@@ -120,7 +169,7 @@ pub struct RestoreResult {
 }
 
 /// The outcome that a restore, an undelete or a fork would have now.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct RestorePreview {
     pub point: RestorePoint,
     pub written: u64,
@@ -131,6 +180,38 @@ pub struct RestorePreview {
     pub lost_volumes: u64,
     /// At most one for each reason.
     pub warnings: Vec<RestoreWarning>,
+    /// The claims that get new volumes from snapshots.
+    #[serde(default)]
+    pub volumes: Vec<PreviewVolume>,
+    /// The ISO 4217 code of the currency of their costs. Absent if they have none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub currency: Option<String>,
+}
+
+/// A claim that gets a new volume from a snapshot. The snapshot is crash-consistent for this volume only.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct PreviewVolume {
+    /// `NAMESPACE/NAME`
+    pub claim: String,
+    /// The provider's ID of the volume whose data it gets.
+    pub volume_id: String,
+    pub provider: String,
+    /// The zone of that volume.
+    pub zone: String,
+    pub size_bytes: u64,
+    /// True if the claim's `volumeMode` is `Block`.
+    pub is_block: bool,
+    /// The provider's ID of the snapshot. Absent if the fork takes a new one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub snapshot_id: Option<String>,
+    /// The time of the data. Absent if the fork takes a new snapshot.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>, format = "date-time")]
+    pub snapshot_time: Option<Timestamp>,
+    /// The price of the new volume for an hour. Absent if the plan has none, or if the organization pays its cloud
+    /// directly.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub hourly_cost: Option<f64>,
 }
 
 /// Something that does not simply come back, or that happens a second time.
@@ -151,7 +232,8 @@ pub struct RestoreWarning {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct RestorePreviewQuery {
     pub action: PreviewAction,
-    pub replace_lost_volumes: bool,
+    #[serde(flatten)]
+    pub choices: RestoreChoices,
 }
 
 /// The change in a [`RestorePreviewQuery`]. The cluster of a fork's query is its source.
@@ -192,7 +274,8 @@ pub struct RestoreProgress {
 }
 
 /// Request to create a cluster with the objects of another. The fork has its own CA and keys. It does not
-/// include the source's nodes, node pools, tokens, webhooks or cloud resources.
+/// include the source's nodes, node pools, tokens or cloud resources, and it cannot act on the outside world unless
+/// the request allows that.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CreateFork {
@@ -211,6 +294,74 @@ pub struct CreateFork {
     /// Give new, empty volumes to the claims whose volumes stay with the source. Otherwise their pods cannot start.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub replace_lost_volumes: bool,
+    /// Give the fork its own copy of each cloud volume. At `latest`, the copies come from new snapshots. Otherwise
+    /// they come from the latest snapshots before the point, and the request is refused if a volume has none.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub with_volumes: bool,
+    /// Create a node pool with this many machines, like the source's first one and in the zone of the copies.
+    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "crate::whole_number")]
+    #[schema(maximum = 1000)]
+    pub nodes: Option<u32>,
+    /// Seconds after which the fork is deleted. By default, it is kept.
+    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "crate::whole_number")]
+    #[schema(minimum = 60)]
+    pub time_to_live_seconds: Option<u32>,
+    /// Let pods open connections outside the cluster, with the source's Secrets.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub allow_outbound: bool,
+    /// Let Services have public load balancers.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub allow_public_load_balancers: bool,
+    /// Start pods whose connections cannot be blocked, such as those with `hostNetwork`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub allow_unconfined_pods: bool,
+    /// Do not suspend Jobs and CronJobs.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub run_jobs: bool,
+    /// Bind the claims on storage that cannot be copied, such as NFS. The fork can then change the source's data.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub share_volumes: bool,
+}
+
+impl CreateFork {
+    /// Returns the request for a confined fork of the latest state, without volumes and nodes.
+    pub fn new(source: impl Into<String>, name: Slug) -> CreateFork {
+        CreateFork {
+            source: source.into(),
+            name,
+            point: RequestedPoint::default(),
+            replicas: None,
+            replace_lost_volumes: false,
+            with_volumes: false,
+            nodes: None,
+            time_to_live_seconds: None,
+            allow_outbound: false,
+            allow_public_load_balancers: false,
+            allow_unconfined_pods: false,
+            run_jobs: false,
+            share_volumes: false,
+        }
+    }
+
+    pub fn choices(&self) -> RestoreChoices {
+        RestoreChoices {
+            replace_lost_volumes: self.replace_lost_volumes,
+            with_volumes: self.with_volumes,
+            run_jobs: self.run_jobs,
+            share_volumes: self.share_volumes,
+            allow_outbound: self.allow_outbound,
+            allow_public_load_balancers: self.allow_public_load_balancers,
+        }
+    }
+
+    /// Returns the setting with which the fork starts.
+    pub fn confinement(&self) -> Confinement {
+        Confinement {
+            block_outbound: !self.allow_outbound,
+            internal_load_balancers: !self.allow_public_load_balancers,
+            allow_unconfined_pods: self.allow_unconfined_pods,
+        }
+    }
 }
 
 /// A new cluster and the state of the source from which it was created.
@@ -218,6 +369,14 @@ pub struct CreateFork {
 pub struct Fork {
     pub cluster: Cluster,
     pub point: RestorePoint,
+    /// The ID of the operation that copies the volumes, if there are any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>, format = "uuid")]
+    pub volumes_operation: Option<OperationId>,
+    /// The ID of the operation that creates the node pool, while it runs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>, format = "uuid")]
+    pub nodes_operation: Option<OperationId>,
 }
 
 /// The result of restoring a sample of the fleet's backups.

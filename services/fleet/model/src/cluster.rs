@@ -366,6 +366,7 @@ pub struct Receipt {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ReceiptResource {
     /// The type of resource, such as `machine`, `load-balancer`, `network`, `volume`, `snapshot`, `replica` or `backup`.
+    /// A `handed-over-volume` was kept, and no longer belongs to the fleet.
     pub kind: String,
     pub id: String,
     /// The resource's name in the cluster: a machine's name, or `namespace/name` of a load balancer's

@@ -27,6 +27,7 @@ mod cluster;
 pub mod cluster_health;
 pub mod cluster_status;
 pub mod cluster_upgrade;
+pub mod confinement;
 pub mod confirmation;
 mod create_request;
 pub mod defaults;
@@ -74,6 +75,8 @@ pub mod store;
 pub mod upgrade;
 pub mod usage;
 pub mod version;
+pub mod volume_snapshots;
+pub mod volumes;
 pub mod webhook;
 pub mod zone;
 
@@ -83,7 +86,7 @@ pub use address_range::AddressRange;
 pub use cloud_model::{
     ApplicationCredential, AssumedRole, AutoscalingConfig, CallScope, CapacityType, CloudAccess,
     CloudDirectives, CredentialKind, MachineAction, MachinePrices, MachineRequest, MachineSettings,
-    NodePoolConfig, NodeSettings, RegistryMirror,
+    NodePoolConfig, NodeSettings, RegistryMirror, VolumeCopies, VolumeCopy, VolumeSnapshotSettings,
 };
 pub use cluster::{
     AccessRepair, Cluster, ClusterState, CreateCluster, CreateJoinToken, CreateKubeconfig, JoinToken,

@@ -35,6 +35,9 @@ pub enum OperationKind {
     ClusterRollback,
     #[serde(rename = "cluster.restore")]
     ClusterRestore,
+    /// Gives a fork its copies of the source's volumes.
+    #[serde(rename = "volumes.copy")]
+    VolumesCopy,
     #[serde(rename = "nodepool.create")]
     NodePoolCreate,
     #[serde(rename = "nodepool.resize")]
@@ -67,6 +70,7 @@ impl OperationKind {
         OperationKind::ClusterRehearse,
         OperationKind::ClusterRollback,
         OperationKind::ClusterRestore,
+        OperationKind::VolumesCopy,
         OperationKind::NodePoolCreate,
         OperationKind::NodePoolResize,
         OperationKind::NodePoolDelete,
@@ -87,6 +91,7 @@ impl OperationKind {
             OperationKind::ClusterRehearse => "cluster.rehearse",
             OperationKind::ClusterRollback => "cluster.rollback",
             OperationKind::ClusterRestore => "cluster.restore",
+            OperationKind::VolumesCopy => "volumes.copy",
             OperationKind::NodePoolCreate => "nodepool.create",
             OperationKind::NodePoolResize => "nodepool.resize",
             OperationKind::NodePoolDelete => "nodepool.delete",

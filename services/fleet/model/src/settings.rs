@@ -77,6 +77,12 @@ pub struct ControlPlaneSettings {
     pub service_account_issuer: Option<crate::key_rotation::ServiceAccountIssuer>,
     /// The encryption of pod traffic between nodes. The default is `none`. A custom pod network ignores it.
     pub node_encryption: Option<crate::node_encryption::NodeEncryption>,
+    /// The automatic snapshots of cloud volumes. Forks do not inherit this.
+    #[schema(value_type = Option<crate::VolumeSnapshotSettings>)]
+    pub volume_snapshots: crate::VolumeSnapshotSettings,
+    /// The limits on what workloads can do outside the cluster. The request for a fork decides them anew.
+    #[schema(value_type = Option<crate::confinement::Confinement>)]
+    pub confinement: crate::confinement::Confinement,
 }
 
 /// The valid values have a gap, which attributes cannot express.
@@ -112,6 +118,7 @@ impl ControlPlaneSettings {
         problems.extend(crate::authentication::validate_sources(&self.allowed_sources));
         problems.extend(crate::authentication::validate_issuers(&self.oidc_issuers));
         problems.extend(crate::admission::validate(self));
+        problems.extend(crate::volume_snapshots::validate(&self.volume_snapshots));
         if self.allowed_cloud_resources.len() > MAX_CLOUD_RESOURCES {
             let detail = format!("must have at most {MAX_CLOUD_RESOURCES} items");
             problems.push(FieldProblem::new("/allowed_cloud_resources", detail));

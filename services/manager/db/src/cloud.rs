@@ -14,9 +14,11 @@ pub struct ClusterHostsRow {
     pub cells: Vec<CellId>,
     /// The content of the organization's document with its cloud accounts.
     pub accounts: Option<String>,
+    /// The volumes that the cluster is copying from its source: a list of `VolumeCopy`, as JSON.
+    pub copies: Option<String>,
 }
 
-from_row!(ClusterHostsRow { id, organization_id, organization, cells, accounts });
+from_row!(ClusterHostsRow { id, organization_id, organization, cells, accounts, copies });
 
 /// Selects [`ClusterHostsRow`]. `$2` is the kind of the document.
 macro_rules! select_hosts {
@@ -25,7 +27,8 @@ macro_rules! select_hosts {
             "SELECT c.id, c.organization_id, o.name AS organization,
                  (SELECT string_agg(r.cell_id, ' ' ORDER BY r.number) FROM cluster_replicas r
                   WHERE r.cluster_id = c.id) AS cells,
-                 (SELECT d.content FROM documents d WHERE d.kind = $2 AND d.owner = c.organization_id) AS accounts
+                 (SELECT d.content FROM documents d WHERE d.kind = $2 AND d.owner = c.organization_id) AS accounts,
+                 (SELECT v.copies FROM volume_copies v WHERE v.fork_id = c.id) AS copies
              FROM clusters c JOIN organizations o ON o.id = c.organization_id ",
             $rest
         ))

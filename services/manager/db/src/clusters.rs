@@ -181,7 +181,7 @@ impl ManagerDb {
         shard: &'a ShardName,
         cluster: &'a Cluster,
         operation: &'a OperationRow,
-        origin: Option<ForkOrigin>,
+        origin: Option<&'a ForkOrigin>,
     ) -> BoxFuture<'a, Result<(), DbError>> {
         Box::pin(async move {
             let mut tx = self.begin().await?;
@@ -233,7 +233,7 @@ impl ManagerDb {
             }
 
             if let Some(origin) = origin {
-                insert_origin(&mut tx, cluster.id, origin).await?;
+                insert_origin(&mut tx, operation, origin).await?;
             }
             insert_operation(&mut tx, operation).await?;
             tx.commit().await

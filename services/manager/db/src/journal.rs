@@ -487,6 +487,7 @@ mod tests {
             "sent_descriptors",
             "stale_replicas",
             "usage_intervals",
+            "volume_copies",
             "webhook_deliveries",
         ];
 

@@ -94,7 +94,7 @@ pub use confirmation::{ConfirmationScope, PendingReplicaRow};
 pub use descriptors::{Adoption, ClusterDescriptor};
 pub use documents::{Document, DocumentOwner};
 pub use fleet_keys::{ManagerFleetKeys, RawDocument};
-pub use forks::ForkOrigin;
+pub use forks::{ForkOrigin, ForkRow, VolumeCopiesRow, volume_copy_operation};
 pub use idempotency::IdempotencyRowKey;
 pub use incidents::{IncidentRow, IncidentScope};
 pub use leases::LeaseRow;

@@ -60,7 +60,8 @@ pub(crate) async fn fill_fork(state: &LifecycleState, row: &ClusterRow) -> Resul
         point: Some(RestorePointSelector { which: Some(Which::Exact(origin.state)) }),
         action: Some(Action::ForkOf(origin.source.to_string())),
         may_raise_quota: origin.by_operator,
-        replace_lost_volumes: origin.replace_lost_volumes,
+        replace_lost_volumes: origin.choices.replace_lost_volumes,
+        choices_json: origin.choices.to_json(),
         requested_by: String::new(),
     };
     restore(state, cluster, &request).await.map(|_| true)

@@ -41,7 +41,7 @@ pub fn create<'a>(
     id: ClusterId,
     is_retry: bool,
     request: CreateCluster,
-    origin: Option<ForkOrigin>,
+    origin: Option<&'a ForkOrigin>,
 ) -> BoxFuture<'a, Result<(Cluster, Option<OperationId>), ApiError>> {
     Box::pin(async move {
         let copy = request.clone();
@@ -82,7 +82,7 @@ pub fn create<'a>(
 ///
 /// A fork is filled on shared cells and moves afterwards, because a dedicated cell may not read another cluster's
 /// backup.
-fn is_placed_later(request: &CreateCluster, origin: Option<ForkOrigin>) -> bool {
+fn is_placed_later(request: &CreateCluster, origin: Option<&ForkOrigin>) -> bool {
     request.isolation.is_dedicated() && origin.is_none()
 }
 
@@ -120,7 +120,7 @@ async fn insert(
     organization: &Organization,
     id: ClusterId,
     request: CreateCluster,
-    origin: Option<ForkOrigin>,
+    origin: Option<&ForkOrigin>,
 ) -> Result<Option<OperationId>, ApiError> {
     crate::deletion::check_deleted_cluster_limit(state, organization.id).await?;
     let kubernetes_version = initial_version(&request).map_err(ApiError::Invalid)?;
@@ -215,7 +215,7 @@ async fn insert(
 async fn initial_shard(
     state: &LifecycleState,
     organization: &Organization,
-    origin: Option<ForkOrigin>,
+    origin: Option<&ForkOrigin>,
 ) -> Result<ShardName, ApiError> {
     let source = match origin {
         Some(origin) => state.db.cluster_row(origin.source).await?,

@@ -108,6 +108,12 @@ fn settings(state: &LifecycleState, activity: Option<ActivityDefaults>) -> Contr
         },
         service_account_issuer: Some(key_rotation::default_issuer(state)),
         node_encryption: Some(NodeEncryption::None),
+        volume_snapshots: fleet_model::VolumeSnapshotSettings {
+            retention_seconds: Some(to_setting(
+                fleet_model::VolumeSnapshotSettings::default().retention().as_secs(),
+            )),
+            ..Default::default()
+        },
         ..ControlPlaneSettings::default()
     }
 }

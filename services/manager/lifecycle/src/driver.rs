@@ -168,7 +168,8 @@ pub fn prepare_assignment<'a>(
         let (limits, suspension) = cluster_terms(state, row).await?;
         directives.limits = limits;
         directives.backup_shard = row.shard.clone();
-        directives.cloud = Box::pin(crate::cloud::directives(state, row.organization_id, &pools)).await?;
+        directives.cloud =
+            Box::pin(crate::cloud::directives(state, row.organization_id, cluster.id, &pools)).await?;
 
         let assignment = Assignment {
             cluster_id: cluster.id.to_string(),
@@ -397,6 +398,7 @@ async fn record_storage(
     let is_retained = |resource: &&fleet_rpc::CloudResource| {
         let created_at = Timestamp::from_millisecond(resource.created_unix_ms).unwrap_or(now);
         resource.kept
+            && resource.kind != fleet_model::volumes::HANDED_OVER_KIND
             && resource.provider.parse::<Slug>().is_ok()
             && accounts.is_billed(&resource.provider, created_at)
     };

@@ -44,7 +44,7 @@ pub mod replication;
 pub mod reports;
 pub mod restore;
 pub mod routing;
-mod setting_checks;
+pub mod setting_checks;
 pub mod settings;
 pub mod time_to_live;
 pub mod workflows;
@@ -148,5 +148,6 @@ pub fn spawn_loops(state: &Arc<LifecycleState>) {
     leases::spawn_exclusive(core, "manual-changes", state, manual_changes::run);
     leases::spawn_exclusive(core, "purge", state, deletion::run);
     leases::spawn_exclusive(core, "workflows", state, workflows::run);
+    leases::spawn_exclusive(core, "volume-copies", state, cloud::volume_copies::run);
     leases::spawn_exclusive(core, "upgrades", state, cluster_upgrade::run);
 }

@@ -189,6 +189,7 @@ pub fn cancel(kind: OperationKind, state: OperationState) -> CancelAction {
         | OperationKind::ClusterUpgrade
         | OperationKind::ClusterRehearse
         | OperationKind::ClusterRollback
+        | OperationKind::VolumesCopy
         | OperationKind::ClusterRestore => CancelAction::Refuse("this operation cannot be canceled"),
         OperationKind::ClusterCreate => CancelAction::DeleteCluster,
         OperationKind::NodePoolCreate => CancelAction::DeletePool,

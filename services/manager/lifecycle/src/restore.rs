@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use base_clock::Timestamp;
 use fleet_model::backup::{
-    RestorePoint, RestoreProgress, RestoreProgressQuery, RestoreResult, RestoreTarget, Undelete,
+    RestoreChoices, RestorePoint, RestoreProgress, RestoreProgressQuery, RestoreResult, RestoreTarget,
+    Undelete,
 };
 use fleet_rpc::restore_cluster_request::Action;
 use fleet_rpc::restore_point_selector::Which;
@@ -32,8 +33,8 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 pub struct RestoreWorkflow {
     pub point: RestoreTarget,
     pub with_rbac: bool,
-    #[serde(default)]
-    pub replace_lost_volumes: bool,
+    #[serde(flatten)]
+    pub choices: RestoreChoices,
     /// If set, only this object is restored.
     pub undelete: Option<Undelete>,
     pub result: Option<RestoreResult>,
@@ -68,7 +69,8 @@ pub(crate) async fn step(
         point: Some(to_rpc_point(workflow.point)),
         action: Some(action),
         may_raise_quota: false,
-        replace_lost_volumes: workflow.replace_lost_volumes,
+        replace_lost_volumes: workflow.choices.replace_lost_volumes,
+        choices_json: workflow.choices.to_json(),
         requested_by: run.operation.actor.as_ref().map(|actor| actor.name.clone()).unwrap_or_default(),
     };
 

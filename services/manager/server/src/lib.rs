@@ -241,6 +241,14 @@ impl Manager {
         Box::pin(async move { Ok(self.state.db.cluster_row(id).await?.is_some()) })
     }
 
+    /// Returns the forks that were made directly from `source`, and are not yet purged.
+    pub fn forks_of(
+        &self,
+        source: base_ids::ClusterId,
+    ) -> BoxFuture<'_, Result<Vec<manager_db::ForkRow>, ManagerError>> {
+        Box::pin(async move { Ok(self.state.db.forks_of(source).await?) })
+    }
+
     /// Returns true if a user with this email address exists.
     pub fn has_user<'a>(&'a self, email: &'a EmailAddress) -> BoxFuture<'a, Result<bool, ManagerError>> {
         Box::pin(async move { Ok(self.state.db.user_by_email(email).await?.is_some()) })

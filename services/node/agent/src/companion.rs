@@ -97,7 +97,16 @@ pub async fn companion(
         config.node_ipv6 = network::dual_stack::ipv6_node_address(&config, &connector, address).await?;
         let settings = NetworkSettings::start(&config, &connector, &tasks).await?;
         let resolvers = run::watch_resolvers(&config, &tasks);
-        network::start(&config, &connector, &settings, address, resolvers, &tasks).await?;
+        network::start(
+            &config,
+            &connector,
+            &settings,
+            address,
+            resolvers,
+            network::KubeletKind::Stock,
+            &tasks,
+        )
+        .await?;
         on_ready(&config.name);
         std::future::pending().await
     };

@@ -27,8 +27,8 @@ use crate::join;
 use crate::kubelet_dirs;
 use crate::local_machine;
 use crate::lock::DataDirLock;
-use crate::network;
 use crate::network::settings::NetworkSettings;
+use crate::network::{self, KubeletKind};
 use crate::registries;
 use crate::resolvers::ResolvConf;
 use crate::update::{self, AgentLaunch, AgentUpdater};
@@ -267,8 +267,16 @@ impl NodeAgent {
         let resolvers = watch_resolvers(&config, tasks);
 
         let network_settings = NetworkSettings::start(&config, &connector, tasks).await?;
-        let network =
-            network::start(&config, &connector, &network_settings, address, resolvers.clone(), tasks).await?;
+        let network = network::start(
+            &config,
+            &connector,
+            &network_settings,
+            address,
+            resolvers.clone(),
+            KubeletKind::BuiltIn,
+            tasks,
+        )
+        .await?;
         tasks.spawn(link_stock_socket(containerd.socket().to_path_buf()));
         tasks.spawn(base_child::keep_rotating(containerd_config(&config).log_file));
 
@@ -280,7 +288,7 @@ impl NodeAgent {
         tasks.spawn(update_resolv_conf(config.clone(), resolvers));
         let settings = kubelet_config(&config, client_ca, client, &containerd, address, resolv_conf, serving);
         let settings =
-            node_kubelet::KubeletConfig { pod_address_hook: network.pod_address_hook(), ..settings };
+            node_kubelet::KubeletConfig { pod_address_hook: Some(network.pod_address_hook()), ..settings };
         let kubelet = Kubelet::run(settings, tasks).await?;
         Ok(NodeAgent { client: own_client, config, address, kubelet, containerd, network: network_settings })
     }

@@ -55,6 +55,9 @@ pub struct DataplaneLaunch {
 pub struct DataplaneUpdate {
     pub credentials: ClientCredentials,
     pub custom_pod_network: bool,
+    /// True if no DNS query may leave the cluster.
+    #[serde(default)]
+    pub block_outbound: bool,
     /// The DNS servers for names outside the cluster. Without any, the dataplane keeps the previous ones.
     #[serde(default)]
     pub resolvers: Vec<IpAddr>,

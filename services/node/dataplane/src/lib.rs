@@ -102,6 +102,8 @@ pub struct DataplaneInputs {
     pub connector: ApiConnector,
     /// Returns true while the cluster has a custom pod network.
     pub has_custom_pod_network: Box<dyn Fn() -> bool + Send + Sync>,
+    /// Returns true while no DNS query may leave the cluster.
+    pub blocks_outbound: Box<dyn Fn() -> bool + Send + Sync>,
     /// Returns the DNS servers for names outside the cluster.
     pub resolvers: Box<dyn Fn() -> Vec<IpAddr> + Send + Sync>,
     /// The responses to the health checks of load balancers.
@@ -283,6 +285,7 @@ impl DataplaneSupervisor {
         DataplaneUpdate {
             credentials: self.inputs.connector.credentials(),
             custom_pod_network: (self.inputs.has_custom_pod_network)(),
+            block_outbound: (self.inputs.blocks_outbound)(),
             resolvers: (self.inputs.resolvers)(),
             health_ports: self.inputs.health_ports.borrow().clone(),
             relay: None,

@@ -88,6 +88,7 @@ struct ServerState {
     zone: RwLock<ClusterZone>,
     services_synced: AtomicBool,
     slices_synced: AtomicBool,
+    is_confined: AtomicBool,
     forwarder: RwLock<Arc<QueryForwarder>>,
     pods: PodDirectory,
     query_slots: FairSlotPool,
@@ -101,6 +102,7 @@ impl DnsServer {
                 zone: RwLock::new(ClusterZone::new(&config.domain, config.ranges)),
                 services_synced: AtomicBool::new(false),
                 slices_synced: AtomicBool::new(false),
+                is_confined: AtomicBool::new(false),
                 forwarder: RwLock::new(Arc::new(QueryForwarder::new(
                     config.resolvers,
                     DnsSettings::default(),
@@ -137,6 +139,11 @@ impl DnsServer {
         if forwarder.resolvers != resolvers {
             *forwarder = Arc::new(QueryForwarder::new(resolvers, forwarder.settings.clone(), self.pods()));
         }
+    }
+
+    /// A confined server forwards no query, because a name can carry data. Names outside the cluster then do not exist.
+    pub fn set_confined(&self, is_confined: bool) {
+        self.shared.is_confined.store(is_confined, Ordering::Release);
     }
 
     /// Adds or updates the records of a Service.
@@ -272,6 +279,10 @@ impl DnsServer {
 
             response.metadata.authoritative |= result != LookupResult::NotAuthoritative;
             match result {
+                // After another error, clients would retry, or give up on the rest of their search path.
+                LookupResult::NotAuthoritative if self.shared.is_confined.load(Ordering::Acquire) => {
+                    return unless_alias(ResponseCode::NXDomain);
+                }
                 LookupResult::NotAuthoritative => {
                     let Some(result) = forwarder.forward(client, question).await else {
                         return unless_alias(ResponseCode::ServFail);

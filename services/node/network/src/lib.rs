@@ -4,6 +4,7 @@
 //! namespace per node, and [`isolation`] separates their clusters. [`launch`] builds the command that starts
 //! a node's process in its namespace, and [`node`] holds the first setup steps of that process. [`cni`]
 //! configures the plug-ins that connect pods, and [`firewall`] lets them through the machine's own rules.
+//! [`confinement`] keeps the pods of a fork inside their cluster.
 //! The resources of local nodes have a [`RunId`] in their names, so two runs on one machine never interfere,
 //! and the next start can clean up after a killed run.
 //!
@@ -17,6 +18,7 @@
 pub mod cgroups;
 pub mod cni;
 mod command;
+pub mod confinement;
 pub mod firewall;
 pub mod host;
 pub mod host_ports;

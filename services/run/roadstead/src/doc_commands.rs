@@ -69,9 +69,12 @@ fn error_of(cli: &mut clap::Command, command: &[String]) -> Option<clap::Error> 
     // clap also returns `--help` as an error, but one that it prints to standard output.
     let mut parse =
         |words: Vec<&str>| cli.try_get_matches_from_mut(words).err().filter(clap::Error::use_stderr);
-    // A shell variable may stand for a number, such as a revision.
-    let with_numbers = command.iter().map(|word| if word.starts_with('$') { "1" } else { word });
-    parse(command.iter().map(String::as_str).collect()).and_then(|_| parse(with_numbers.collect()))
+    // A shell variable may stand for a number, such as a revision or the end of a name.
+    let with_number =
+        |word: &String| word.split_once('$').map_or(word.clone(), |(start, _)| format!("{start}1"));
+    let with_numbers: Vec<String> = command.iter().map(with_number).collect();
+    parse(command.iter().map(String::as_str).collect())
+        .and_then(|_| parse(with_numbers.iter().map(String::as_str).collect()))
 }
 
 /// Returns the written pages below `directory`. The CLI's reference is generated, and has tests of its own.

@@ -13,7 +13,7 @@ use crate::metrics::{AdmissionLabels, AdmissionMetrics, AdmissionPhase};
 use crate::policy::{MutatingAdmissionPolicy, ParamAuthorization, ValidatingAdmissionPolicy};
 use crate::webhook::{MutatingAdmissionWebhook, ValidatingAdmissionWebhook, WebhookMetrics};
 use crate::{
-    certificates, features, limits, namespace, network, node, pod, pod_security, quota, resize,
+    certificates, confinement, features, limits, namespace, network, node, pod, pod_security, quota, resize,
     service_account, storage,
 };
 
@@ -216,6 +216,7 @@ pub fn default_chain() -> AdmissionChain {
             Arc::new(node::PodTopologyLabels),
             Arc::new(features::NodeDeclaredFeatureValidator),
             Arc::new(resize::PodResizeValidator),
+            Arc::new(confinement::PodConfinement),
             Arc::new(quota::ResourceQuota),
         ])
     });

@@ -19,6 +19,7 @@ mod attributes;
 mod certificates;
 mod chain;
 mod conditions;
+mod confinement;
 mod expression;
 mod features;
 mod limits;
@@ -51,6 +52,7 @@ pub use attributes::{
 };
 pub use certificates::may_use_signer;
 pub use chain::{AdmissionChain, AdmissionPlugin, default_chain, extended_chain};
+pub use confinement::{SHARED_VOLUME_ANNOTATION, is_cluster_volume, pod_escape};
 pub use metrics::{
     ADMISSION_DURATION_BUCKETS, AdmissionLabels, AdmissionMetrics, AdmissionPhase, AdmissionSeries,
 };
@@ -60,6 +62,6 @@ pub use policy::{MutatingAdmissionPolicy, ValidatingAdmissionPolicy};
 pub use quota::{QuotaEvaluator, is_ignored_by_quota};
 pub use reinvocation::ReinvocationContext;
 pub use webhook::{
-    BadWebhookCall, MutatingAdmissionWebhook, ValidatingAdmissionWebhook, WebhookMetrics, WebhookSource,
-    call_with_span, client_error_message,
+    AWAITS_SERVER_ANNOTATION, BadWebhookCall, MutatingAdmissionWebhook, ValidatingAdmissionWebhook,
+    WebhookMetrics, WebhookSource, call_with_span, client_error_message,
 };

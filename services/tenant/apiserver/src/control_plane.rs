@@ -104,6 +104,8 @@ pub struct ControlPlaneFields {
     pub(crate) egress: Arc<EgressDialer>,
     /// Client for webhooks and other endpoints that the tenant configures.
     pub(crate) outbound: Arc<dyn Outbound>,
+    /// The part of `outbound` that opens connections.
+    network_outbound: Arc<ClusterOutbound>,
     pub(crate) mount: Option<Arc<dyn MountedService>>,
     pub(crate) flow_control: FlowControl,
     /// Requests are not audited until the host sets it.
@@ -186,13 +188,14 @@ impl ControlPlane {
         let services = Arc::new(ServiceDirectory(group.space().clone()));
 
         // The views of past revisions use the same share of connections as the cluster.
-        let loopback = LoopbackOutbound::new(ClusterOutbound::with_id(
+        let network_outbound = ClusterOutbound::with_id(
             tenant_outbound::EgressClientId(tenant.as_uuid().as_u64_pair().1),
             services,
             dialer.clone(),
             egress.clone(),
             tasks.clone(),
-        ));
+        );
+        let loopback = LoopbackOutbound::new(network_outbound.clone());
         let outbound: Arc<dyn Outbound> = loopback.clone();
 
         let metrics = ApiServerMetrics::new(clock.now());
@@ -226,6 +229,7 @@ impl ControlPlane {
             dialer,
             egress,
             outbound,
+            network_outbound,
             mount,
             audit: std::sync::OnceLock::new(),
             flow_control: FlowControl::new(group.space().clone()),
@@ -371,6 +375,16 @@ impl ControlPlane {
     /// Returns the client for endpoints that the cluster's owner configured, such as webhooks.
     pub fn outbound(&self) -> &Arc<dyn Outbound> {
         &self.outbound
+    }
+
+    /// While `is_confined` is true, no webhook or aggregated API outside the cluster is called.
+    pub fn set_outbound_confined(&self, is_confined: bool) {
+        self.network_outbound.set_confined(is_confined);
+    }
+
+    /// Returns a client for the manifests of add-ons. A confined cluster may download them, as it may pull images.
+    pub fn download_client(&self) -> Arc<dyn Outbound> {
+        self.network_outbound.external_client()
     }
 
     /// Returns an in-process API client that acts as `user`. If `fence` is set, writes are rejected in any

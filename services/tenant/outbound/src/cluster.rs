@@ -1,6 +1,7 @@
 //! The outbound client of one cluster.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -84,6 +85,7 @@ pub struct ClusterOutbound {
     dialer: Option<Arc<dyn NodeDialer>>,
     egress: Arc<EgressDialer>,
     egress_client: EgressClientId,
+    is_confined: AtomicBool,
     call_permits: Semaphore,
     /// The time before which no route is looked up.
     next_route_at: Mutex<Instant>,
@@ -123,6 +125,7 @@ impl ClusterOutbound {
             dialer,
             egress,
             egress_client,
+            is_confined: AtomicBool::new(false),
             call_permits: Semaphore::new(MAX_CONCURRENT_CALLS),
             next_route_at: Mutex::new(Instant::now()),
             tls_configs: TlsConfigCache::default(),
@@ -143,6 +146,16 @@ impl ClusterOutbound {
         tasks: TaskGroup,
     ) -> Arc<ClusterOutbound> {
         ClusterOutbound::with_id(egress_client, Arc::new(NoServices), None, egress, tasks)
+    }
+
+    /// Creates a client that reaches only URLs, within this client's share. It is never confined.
+    pub fn external_client(&self) -> Arc<ClusterOutbound> {
+        ClusterOutbound::external_with_id(self.egress_client, self.egress.clone(), self.tasks.clone())
+    }
+
+    /// A confined client refuses URLs and ExternalName Services.
+    pub fn set_confined(&self, is_confined: bool) {
+        self.is_confined.store(is_confined, Ordering::Release);
     }
 
     /// Finds the route, and pauses after a slow lookup. One task may call a thousand webhooks at once. Yielding would
@@ -177,6 +190,10 @@ impl ClusterOutbound {
                 (format!("{name}.{namespace}.svc"), dial_target)
             }
         };
+        if matches!(dial_target, DialTarget::External(..)) && self.is_confined.load(Ordering::Acquire) {
+            return Err(OutboundError::Confined);
+        }
+
         let unbracketed = name.trim_start_matches('[').trim_end_matches(']').to_owned();
         let server_name = ServerName::try_from(unbracketed)
             .map_err(|_| OutboundError::Tls(format!("tls: {name:?} is not a valid server name")))?;

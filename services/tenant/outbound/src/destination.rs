@@ -166,6 +166,8 @@ pub struct CallLimits {
 pub enum OutboundError {
     #[error("dial tcp {0}: address not allowed")]
     Refused(SocketAddr),
+    #[error("the server is outside the cluster, and the cluster's setting confinement.block_outbound is on")]
+    Confined,
     /// Does not reveal whether the name exists, which would leak the operator's internal names.
     #[error("dial tcp: lookup {0}: no such host")]
     NoHost(String),

@@ -68,6 +68,23 @@ fn handle(request: Request<Bytes>) -> Response<Bytes> {
 }
 
 #[tokio::test]
+async fn a_confined_client_calls_no_url_even_on_an_open_connection() {
+    let server = TlsServer::start(&["127.0.0.1"], handle).await;
+    let outbound = outbound_client(&[server.address.to_string()]);
+    let destination = url(server.address, "/", ca(&server));
+
+    for (is_confined, expected) in
+        [(false, "200 "), (true, "the server is outside the cluster"), (false, "200 ")]
+    {
+        outbound.set_confined(is_confined);
+        let actual = call_result(&outbound, &destination, LIMITS).await;
+        assert!(actual.starts_with(expected), "{actual}");
+        assert_eq!(outbound.connect(&destination, LIMITS.timeout).await.is_err(), is_confined);
+        assert!(call_result(&outbound.external_client(), &destination, LIMITS).await.starts_with("200 "));
+    }
+}
+
+#[tokio::test]
 async fn a_url_is_called_within_its_limits() {
     let server = TlsServer::start(&["127.0.0.1"], handle).await;
     let other = TlsServer::start(&["127.0.0.1"], handle).await;

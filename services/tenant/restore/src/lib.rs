@@ -32,6 +32,7 @@ use store_mvcc::{
 };
 
 pub use deletions::{DeletionStart, DeletionTracker};
+pub use review::{PlannedSnapshot, PlannedVolume, choose_earlier_snapshots};
 pub use rules::{is_backed_up, is_essential, is_internal, is_viewable};
 pub use undelete::{
     UndeleteError, check_undelete, finish_undelete, is_live, object_key, resource_of, undelete,
@@ -50,6 +51,16 @@ pub struct RestoreOptions {
     pub with_rbac: bool,
     /// Lets the claims whose data is gone start on new, empty volumes.
     pub replace_lost_volumes: bool,
+    /// Gives the claims of a restore or a fork new cloud volumes from snapshots.
+    pub with_volumes: bool,
+    /// Leaves a fork's Jobs and CronJobs as they are, instead of suspending them.
+    pub run_jobs: bool,
+    /// Lets a fork use storage that is not copied, such as NFS.
+    pub share_volumes: bool,
+    /// True if the fork's pods may open connections outside it. Only the warnings depend on this.
+    pub allow_outbound: bool,
+    /// True if the fork's load balancers may be public. Only the warnings depend on this.
+    pub allow_public_load_balancers: bool,
 }
 
 /// The writes of a restore, fork or undelete, and their effect on the cluster's quota.
@@ -68,6 +79,8 @@ pub struct RestorePlan {
     pub rbac_withheld: usize,
     /// The number of claims whose volume is gone and is not replaced.
     pub lost_volumes: u64,
+    /// The claims that get new volumes from snapshots. A restore must be refused if one of them has no snapshot.
+    pub volumes: Vec<PlannedVolume>,
     /// At most one for each reason.
     pub warnings: Vec<PlanWarning>,
 }

@@ -128,21 +128,10 @@ pub(crate) fn restored_entry(
     }
 }
 
-/// Adapts `entry` for a fork, which must not call the source's webhooks, claim its load balancers or delete
-/// its disks. Returns `None` to leave it out.
+/// Adapts `entry` for a fork, which must not claim the source's load balancers or delete its disks. Returns `None` to
+/// leave it out. The changes that depend on other objects or on options are in `review::confinement`.
 pub(crate) fn entry_for_fork(entry: &Arc<StoredEntry>) -> Option<Arc<StoredEntry>> {
     match &*entry.key.collection {
-        "mutatingwebhookconfigurations" | "validatingwebhookconfigurations" => None,
-        _ if is_aggregated(entry) => None,
-        "customresourcedefinitions" => edited_entry(entry, |definition| {
-            // Point at a missing Service, so that conversion fails with a clear error. Without a webhook it
-            // would succeed with wrong results.
-            if definition.remove("spec.conversion.webhook.clientConfig.url").is_some() {
-                let missing_service =
-                    json!({"namespace": "kube-system", "name": "webhook-removed-by-fork", "port": 443});
-                definition.set("spec.conversion.webhook.clientConfig.service", missing_service);
-            }
-        }),
         "services" | "ingresses" => {
             edited_entry(entry, |object| drop(object.remove("status.loadBalancer.ingress")))
         }

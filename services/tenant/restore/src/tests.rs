@@ -6,7 +6,15 @@ use uuid::Uuid;
 use super::*;
 
 const NOW: Timestamp = Timestamp::UNIX_EPOCH;
-const DEFAULTS: RestoreOptions = RestoreOptions { with_rbac: false, replace_lost_volumes: false };
+const DEFAULTS: RestoreOptions = RestoreOptions {
+    with_rbac: false,
+    replace_lost_volumes: false,
+    with_volumes: false,
+    run_jobs: false,
+    share_volumes: false,
+    allow_outbound: false,
+    allow_public_load_balancers: false,
+};
 const WITH_RBAC: RestoreOptions = RestoreOptions { with_rbac: true, ..DEFAULTS };
 
 /// Builds a state with namespace `a` and the given objects. Each is keyed by `"collection name"`, from which
@@ -82,7 +90,7 @@ fn each_kind_is_restored_deleted_and_forked_by_its_rule() {
         ("configmaps a/kube-root-ca.crt", json!({}), [false; 3]),
         ("pods a/x", json!({}), [true, true, true]),
         ("pods a/x", owned_by("replicasets a/x"), [false; 3]),
-        ("validatingwebhookconfigurations x", json!({}), [true, true, false]),
+        ("validatingwebhookconfigurations x", json!({"webhooks": [{"name": "url"}]}), [true, true, false]),
         ("apiservices x", json!({"spec": {"service": {"name": "x"}}}), [true, true, false]),
     ] {
         let with = cluster(&[(location, body.clone())]);

@@ -29,10 +29,13 @@ pub enum WarningReason {
     VolumeNodeGone,
     VolumeTaken,
     VolumeNotForked,
+    VolumeFromSnapshot,
+    VolumeReplaced,
     VolumeStateUnknown,
     ClaimKept,
     UnclaimedVolumeLost,
     SnapshotLost,
+    VolumeNotShared,
     VolumeShared,
     VolumeContentsNotRestored,
     VolumeLeftBehind,
@@ -44,11 +47,17 @@ pub enum WarningReason {
     SecretReverted,
     LoadBalancerAddressChanged,
     LoadBalancerDeleted,
+    InternalLoadBalancer,
     SecondLoadBalancer,
     ServiceAddressTaken,
     ServiceAddressReverted,
     WebhookNotForked,
+    WebhookAwaitsServer,
     SecondCopy,
+    OutboundBlocked,
+    PodNotConfined,
+    JobSuspended,
+    PodRestarted,
     RunsAgain,
     CronJobCatchesUp,
     JobStaysFinished,
@@ -87,7 +96,17 @@ impl WarningReason {
                 "The data of these claims was on nodes that have left the cluster, so it is gone."
             }
             Self::VolumeTaken => "The volumes of these claims now belong to other claims.",
-            Self::VolumeNotForked => "A fork does not get the volumes of these claims, or their data.",
+            Self::VolumeNotForked => {
+                "The fork does not get the data of these claims. Only cloud volumes can be copied, with --with-volumes."
+            }
+            Self::VolumeFromSnapshot => {
+                "These claims get new volumes from snapshots, without the writes since. A snapshot is crash-consistent \
+                 for one volume only: it is like a power cut, and two volumes are not from the same moment."
+            }
+            Self::VolumeReplaced => {
+                "These volumes are replaced. They get the policy Retain, and are kept and billed until an admin deletes them."
+            }
+            Self::PodRestarted => "These pods are replaced at once, because their claims get other volumes.",
             Self::VolumeStateUnknown => {
                 "It is unknown whether the data of these claims is still available. They keep their volumes, so check \
                  that their pods start."
@@ -100,11 +119,16 @@ impl WarningReason {
             Self::SnapshotLost => {
                 "These snapshots have no data behind them, so no volume can be created from them."
             }
+            Self::VolumeNotShared => {
+                "The storage of these claims is not copied. They stay unbound, so their pods do not start. With \
+                 --share-volumes, the fork uses the source's storage, and can change its data."
+            }
             Self::VolumeShared => {
                 "These claims refer to the same storage as in the source. The fork's pods can change the source's data."
             }
             Self::VolumeContentsNotRestored => {
-                "The volumes of these claims keep their present contents, which do not go back in time."
+                "The volumes of these claims keep their present contents. Only cloud volumes with snapshots can go back \
+                 in time, in a restore with --with-volumes."
             }
             Self::VolumeLeftBehind => {
                 "These volumes are newer than the restored state. Their objects are removed, but their storage stays, \
@@ -139,8 +163,13 @@ impl WarningReason {
                 "The load balancers of these Services are deleted. Undoing the restore does not bring their addresses \
                  back."
             }
+            Self::InternalLoadBalancer => {
+                "The fork creates its own load balancers for these Services. They are internal, have no static address, \
+                 and are billed. With --allow-public-load-balancers, they are as public as in the source."
+            }
             Self::SecondLoadBalancer => {
-                "The fork creates its own load balancers for these Services. They have other addresses, and are billed."
+                "The fork creates its own load balancers for these Services. They are as public as in the source, and are \
+                 billed. A Service that requests a static address competes with the source for it."
             }
             Self::ServiceAddressTaken => {
                 "Other Services now have these cluster IPs or node ports, so these Services get new ones."
@@ -149,11 +178,27 @@ impl WarningReason {
                 "These Services give up the cluster IPs or node ports that they have now."
             }
             Self::WebhookNotForked => {
-                "A fork does not get these webhooks and aggregated APIs, because they could call the source's addresses."
+                "A fork does not get these webhooks and aggregated APIs, because their servers are not pods of the cluster."
+            }
+            Self::WebhookAwaitsServer => {
+                "These webhooks apply in the fork. Until it has a node and their servers run, the requests that they check \
+                 fail, except those that nodes and the servers need."
             }
             Self::SecondCopy => {
                 "Once the fork has nodes, it runs a second copy of these workloads. They have the source's Secrets, so \
                  they can act on the same outside systems."
+            }
+            Self::OutboundBlocked => {
+                "Once the fork has nodes, it runs a second copy of these workloads. Their pods cannot connect to anything \
+                 outside the fork. With --allow-outbound, they can, and they have the source's Secrets."
+            }
+            Self::PodNotConfined => {
+                "The pods of these workloads cannot be kept from connecting to the outside. They start only with \
+                 --allow-unconfined-pods, and can then act on outside systems with the source's Secrets."
+            }
+            Self::JobSuspended => {
+                "These Jobs, CronJobs and pods are suspended in the fork. With --run-jobs, they run, even if the source \
+                 does the same work."
             }
             Self::RunsAgain => {
                 "These Jobs and pods had not finished in that state. They start again, even if their work has been \

@@ -4,9 +4,10 @@ resource "roadstead_cluster" "shop" {
   labels             = { team = "shop" }
 }
 
-# A new cluster that starts with the objects of the first one.
+# A new cluster that starts with the objects and the data of the first one.
 resource "roadstead_cluster" "staging" {
-  name        = "staging"
-  fork_source = roadstead_cluster.shop.id
-  labels      = { stage = "test" }
+  name              = "staging"
+  fork_source       = roadstead_cluster.shop.id
+  fork_with_volumes = true
+  labels            = { stage = "test" }
 }

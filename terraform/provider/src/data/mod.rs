@@ -37,6 +37,7 @@ pub const TABLE: &[(&str, &str, &str)] = &[
     ("roadstead_deleted_clusters", "list_deleted_clusters", "The deleted clusters that can still be recovered."),
     ("roadstead_receipts", "list_receipts", "The signed receipts of purged clusters."),
     ("roadstead_retained_volumes", "list_retained_volumes", "The volumes and snapshots that purged clusters have left in the operator's accounts."),
+    ("roadstead_cluster_volumes", "list_cluster_volumes", "A cluster's cloud volumes and snapshots. It wakes a hibernated cluster."),
     ("roadstead_cluster_status", "get_cluster_status", "A cluster's conditions, zones and node counts."),
     ("roadstead_cluster_incidents", "list_cluster_incidents", "A cluster's incidents of the last 90 days."),
     ("roadstead_cluster_availability", "get_availability", "A cluster's availability in one month."),

@@ -27,6 +27,42 @@ const NETWORK_IS_FIXED: &str = "The address ranges and the DNS domain cannot be 
 const FORK_IS_FIXED: &str = "An existing cluster cannot become a fork. Create a second cluster instead, or use \
  `roadstead cluster restore`.";
 
+const FORK_FLAG_IS_FIXED: &str = "This argument applies only when a fork is created. Change `confinement` in \
+ `roadstead_cluster_settings` instead, or run `terraform taint` on the cluster to fork again and lose its data.";
+
+/// The boolean arguments of a fork, with their descriptions. All default to false.
+const FORK_FLAGS: [(&str, &str); 7] = [
+    (
+        "fork_replace_lost_volumes",
+        "If true, the fork's claims get new, empty volumes in place of the cloud and `local-path` volumes that \
+         are not copied. By default, their pods cannot start.",
+    ),
+    (
+        "fork_with_volumes",
+        "If true, the fork gets its own copy of each cloud volume, and its creation waits for them. Its node \
+         pools need their zone, which the data source `roadstead_cluster_volumes` has.",
+    ),
+    (
+        "fork_allow_outbound",
+        "If true, the fork's pods can connect to the outside, with the source's Secrets. To change this later, \
+         set `confinement` in `roadstead_cluster_settings`.",
+    ),
+    (
+        "fork_allow_public_load_balancers",
+        "If true, the fork's load balancers are as public as the source's. By default, they are internal.",
+    ),
+    (
+        "fork_allow_unconfined_pods",
+        "If true, the fork starts pods whose connections cannot be blocked, such as those with `hostNetwork`.",
+    ),
+    ("fork_run_jobs", "If true, the fork's Jobs and CronJobs are not suspended."),
+    (
+        "fork_share_volumes",
+        "If true, the fork binds the claims on storage that cannot be copied, such as NFS, and can change the \
+         source's data.",
+    ),
+];
+
 /// The attributes that a fork takes from its source.
 const INHERITED: [&str; 7] = [
     "kubernetes_version",
@@ -47,7 +83,7 @@ impl Resource for ClusterResource {
     }
 
     fn schema(&self) -> Schema {
-        Schema {
+        let mut schema = Schema {
             description: "The control plane of a Kubernetes cluster. Import an existing cluster with the ID \
              `ORGANIZATION/CLUSTER`.",
             attributes: vec![
@@ -179,7 +215,7 @@ impl Resource for ClusterResource {
                 Attribute::text(
                     "fork_source",
                     "Name or ID of a cluster in the same organization. If set, the new cluster starts with that \
-                     cluster's objects, version and network.",
+                     cluster's objects, version and network, and cannot act on the outside world.",
                 )
                 .unreadable()
                 .immutable(FORK_IS_FIXED)
@@ -187,13 +223,6 @@ impl Resource for ClusterResource {
                 Attribute::text(
                     "fork_point",
                     "The state of `fork_source` to copy: `latest`, which is the default, a revision, an RFC 3339 time, or `before:REVISION`.",
-                )
-                .unreadable()
-                .immutable(FORK_IS_FIXED),
-                Attribute::bool(
-                    "fork_replace_lost_volumes",
-                    "If true, the fork's claims get new, empty volumes in place of the cloud and `local-path` volumes \
-                     of `fork_source`. By default, their pods cannot start.",
                 )
                 .unreadable()
                 .immutable(FORK_IS_FIXED),
@@ -210,7 +239,11 @@ impl Resource for ClusterResource {
                 Attribute::text("state", "State of the cluster: `creating` or `ready`.").volatile(),
                 timeouts::attribute(),
             ],
-        }
+        };
+        schema.attributes.extend(FORK_FLAGS.map(|(name, description)| {
+            Attribute::bool(name, description).unreadable().immutable(FORK_FLAG_IS_FIXED)
+        }));
+        schema
     }
 
     fn validate(&self, config: &AttributeMap) -> Vec<Diagnostic> {
@@ -220,8 +253,8 @@ impl Resource for ClusterResource {
             let detail = format!("Set `fork_source`, or remove `{name}`.");
             Diagnostic::error("Missing fork_source", detail).for_attribute(name)
         };
-        ["fork_point", "fork_replace_lost_volumes"]
-            .into_iter()
+        std::iter::once("fork_point")
+            .chain(FORK_FLAGS.map(|(name, _)| name))
             .filter(lacks_source)
             .map(to_diagnostic)
             .collect()
@@ -278,8 +311,13 @@ impl Resource for ClusterResource {
                         let fork = fork.clone();
                         async move {
                             match fork {
-                                Some(fork) => client.fork(&org, &fork).await.map(|fork| fork.cluster),
-                                None => client.create_cluster(&org, &request).await,
+                                Some(fork) => client
+                                    .fork(&org, &fork)
+                                    .await
+                                    .map(|fork| (fork.cluster, fork.volumes_operation)),
+                                None => {
+                                    client.create_cluster(&org, &request).await.map(|cluster| (cluster, None))
+                                }
                             }
                         }
                     },
@@ -287,7 +325,7 @@ impl Resource for ClusterResource {
                         let org = exists_org.clone();
                         async move { Ok(find_cluster(&client, &org, &id).await?.is_some()) }
                     },
-                    |cluster: &Cluster| cluster.id.to_string(),
+                    |(cluster, _): &(Cluster, _)| cluster.id.to_string(),
                 )
                 .await
             }
@@ -303,9 +341,16 @@ impl Resource for ClusterResource {
         };
 
         let action = format!("create the cluster {}", request.name);
-        let created = create_when_name_is_free(ctx, create, is_deleting)
+        let (created, volumes_operation) = create_when_name_is_free(ctx, create, is_deleting)
             .await
             .map_err(|error| error.to_diagnostic(&action))?;
+
+        if let Some(operation) = volumes_operation
+            && let Err(reason) = wait_for_operation(ctx, &org, operation).await
+        {
+            let diagnostic = reason.into_diagnostic("copy the volumes");
+            return Err(diagnostic.with_partial_state(to_state(&created, planned)));
+        }
 
         match wait_until_ready(ctx, &org, created.id).await {
             // A fork's request has no labels or other values that can be updated.
@@ -580,12 +625,18 @@ fn fork_request(planned: &AttributeMap, cluster: &CreateCluster) -> Result<Optio
         serde_json::from_value(planned.text("fork_point").unwrap_or("latest").into()).map_err(|error| {
             Diagnostic::error("Invalid fork_point", error.to_string()).for_attribute("fork_point")
         })?;
+    let flag = |name: &str| planned.bool(name).unwrap_or_default();
     Ok(Some(CreateFork {
-        source: source.to_owned(),
-        name: cluster.name.clone(),
         point,
         replicas: cluster.replicas,
-        replace_lost_volumes: planned.bool("fork_replace_lost_volumes").unwrap_or_default(),
+        replace_lost_volumes: flag("fork_replace_lost_volumes"),
+        with_volumes: flag("fork_with_volumes"),
+        allow_outbound: flag("fork_allow_outbound"),
+        allow_public_load_balancers: flag("fork_allow_public_load_balancers"),
+        allow_unconfined_pods: flag("fork_allow_unconfined_pods"),
+        run_jobs: flag("fork_run_jobs"),
+        share_volumes: flag("fork_share_volumes"),
+        ..CreateFork::new(source, cluster.name.clone())
     }))
 }
 
@@ -647,7 +698,9 @@ fn to_state(cluster: &Cluster, before: &AttributeMap) -> AttributeMap {
     let version =
         before.text("kubernetes_version").filter(|text| is_same_version(text, &cluster.kubernetes_version));
 
-    AttributeMap::default()
+    FORK_FLAGS
+        .into_iter()
+        .fold(AttributeMap::default(), |state, (name, _)| state.with(name, before.get(name).clone()))
         .with("name", cluster.name.as_str())
         .with("organization", cluster.organization.as_str())
         .with("kubernetes_version", version.unwrap_or(cluster.kubernetes_version.as_str()))
@@ -667,7 +720,6 @@ fn to_state(cluster: &Cluster, before: &AttributeMap) -> AttributeMap {
         .with("purge_on_destroy", before.bool("purge_on_destroy").unwrap_or_default())
         .with("fork_source", before.get("fork_source").clone())
         .with("fork_point", before.get("fork_point").clone())
-        .with("fork_replace_lost_volumes", before.get("fork_replace_lost_volumes").clone())
         .with("id", cluster.id.to_string())
         .with("endpoint", cluster.endpoint.as_deref())
         .with("server_name", cluster.server_name.as_str())
@@ -737,6 +789,22 @@ mod tests {
             assert_eq!(serde_json::to_string(&create_request(&planned).unwrap()).unwrap(), expected);
         }
         assert!(create_request(&AttributeMap::default().with("name", "No")).is_err());
+    }
+
+    #[test]
+    fn each_fork_flag_sets_only_its_own_field() {
+        for (name, _) in FORK_FLAGS {
+            let config = config("web").with(name, true);
+            assert_eq!(ClusterResource.validate(&config).len(), 1, "{name} needs a source");
+
+            let planned = plan(&ClusterResource.schema(), None, &config.with("fork_source", "shop")).state;
+            let request =
+                serde_json::json!(fork_request(&planned, &create_request(&planned).unwrap()).unwrap());
+            let fields = request.as_object().unwrap().iter().filter(|(_, value)| **value == true);
+            let actual: Vec<String> = fields.map(|(field, _)| format!("fork_{field}")).collect();
+            assert_eq!(actual, [name]);
+            assert_eq!(to_state(&web(), &planned).bool(name), Some(true));
+        }
     }
 
     #[test]

@@ -8,7 +8,7 @@ pub(super) const TYPE: &str = "roadstead_cluster_settings";
 pub const RESOURCE: RestResource = RestResource {
     type_name: TYPE,
     description: "The settings of one cluster, which can all be updated in place. It requires the admin role. \
-     Destroying it restores the defaults. Import it as `ORGANIZATION/CLUSTER`.",
+     Destroying it restores the defaults, except those of `confinement`. Import it as `ORGANIZATION/CLUSTER`.",
     path: "/api/v1/organizations/{organization}/clusters/{cluster}/settings",
     attributes,
 };
@@ -122,6 +122,42 @@ fn attributes() -> Vec<Attribute> {
             "Seconds without writes after which the cluster becomes idle, at least 60. With 0, it never does. The \
              default is set by the operator.",
         ),
+        Attribute::single(
+            "volume_snapshots",
+            "The automatic snapshots of cloud volumes. They count toward the quota, and are billed.",
+            vec![
+                Attribute::number(
+                    "interval_seconds",
+                    "Seconds between two snapshots of each bound volume, at least 300. By default, none are scheduled.",
+                ),
+                Attribute::number(
+                    "retention_seconds",
+                    "Seconds for which an automatic snapshot is kept, at least 3,600. The default is 7 days.",
+                ),
+                Attribute::bool(
+                    "before_deletion",
+                    "If true, the volume of a deleted claim is deleted only after a last snapshot.",
+                ),
+            ],
+        ),
+        // Each limit is required, so that none is lifted by leaving it out.
+        Attribute::single(
+            "confinement",
+            "The limits on what workloads can do outside the cluster. A fork starts with them. If this is unset, or the \
+             resource is destroyed, they stay as they are.",
+            vec![
+                Attribute::bool("block_outbound", "If true, pods cannot connect to anything outside the cluster.")
+                    .required(),
+                Attribute::bool("internal_load_balancers", "If true, every load balancer is internal.").required(),
+                Attribute::bool(
+                    "allow_unconfined_pods",
+                    "If true, pods start even if `block_outbound` cannot be enforced for them.",
+                )
+                .required(),
+            ],
+        )
+        .optional_computed()
+        .kept_on_destroy(),
     ]
 }
 

@@ -146,7 +146,7 @@ fn destruction(type_name: &str, state: &AttributeMap) -> Option<DryRun> {
             Some(DryRun::DeleteCluster { purge: state.bool("purge_on_destroy").unwrap_or_default() })
         }
         node_pool::TYPE => Some(DryRun::DeleteNodePool { node_pool: text("id")? }),
-        cluster_settings::TYPE => settings_update(state, &AttributeMap::default()),
+        cluster_settings::TYPE => settings_update(state, &cluster_settings::RESOURCE.kept_on_destroy(state)),
         access_entry::TYPE => Some(DryRun::DeleteAccessEntry { name: text("name")? }),
         addon::TYPE => Some(DryRun::DeleteAddon { name: text("name")? }),
         // Destroying a hibernation wakes the cluster, which takes nothing away.
@@ -243,6 +243,7 @@ mod tests {
                 &none,
                 json!([{"change": "update_settings", "patch": {"time_to_live_seconds": null}}]),
             ),
+            ("cluster_settings", &json!({"confinement": {"block_outbound": true}}), &none, json!([])),
             ("cluster_hibernation", &none, &json!({}), json!([{"change": "hibernate_cluster"}])),
             ("cluster_hibernation", &json!({"reason": "a"}), &json!({"reason": "b"}), json!([])),
             ("access_entry", &none, &entry, json!([{"change": "set_access_entry", "entry": entry}])),

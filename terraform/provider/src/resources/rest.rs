@@ -115,6 +115,14 @@ impl RestResource {
         patch
     }
 
+    /// Returns the attributes of `state` that stay when an object that always exists is destroyed.
+    pub(super) fn kept_on_destroy(&self, state: &AttributeMap) -> AttributeMap {
+        let kept = (self.attributes)().into_iter().filter(|field| field.is_kept_on_destroy);
+        kept.fold(AttributeMap::default(), |object, field| {
+            object.with(field.name, state.get(field.name).clone())
+        })
+    }
+
     /// Fills in the unknown values of a plan. Terraform requires all others to stay as planned.
     pub(super) fn applied(&self, mut planned: AttributeMap, response: &Value) -> AttributeMap {
         for field in (self.attributes)() {
@@ -282,7 +290,7 @@ impl Resource for RestResource {
         let result = if self.collection().is_some() {
             ctx.client().delete(&path).await
         } else {
-            let mut reset = merge_patch::between(&self.body(state), &json!({}));
+            let mut reset = merge_patch::between(&self.body(state), &self.body(&self.kept_on_destroy(state)));
             for (field, _, _) in self.secrets() {
                 reset[field.name] = Value::Null;
             }
@@ -368,7 +376,11 @@ fn object_from_json(fields: &[Attribute], observed: &Value, prior: &TerraformVal
         let value = match (prior_member, observed.get(field.name)) {
             (None, None) => TerraformValue::Null,
             (Some(kept), None) => kept.clone(),
-            (None | Some(TerraformValue::Null), Some(member)) if is_empty(member) => TerraformValue::Null,
+            (None | Some(TerraformValue::Null), Some(member))
+                if is_empty(member) || (*member == false && field.source == AttributeSource::Optional) =>
+            {
+                TerraformValue::Null
+            }
             (_, Some(member)) => {
                 from_json(&field.kind, member, prior_member.unwrap_or(&TerraformValue::Null))
             }
@@ -378,13 +390,14 @@ fn object_from_json(fields: &[Attribute], observed: &Value, prior: &TerraformVal
     TerraformValue::Map(members)
 }
 
+/// Returns true if `value` is the form in which the manager reports something unset. In an object, that includes false.
 fn is_empty(value: &Value) -> bool {
     match value {
         Value::Null => true,
         Value::Bool(_) | Value::Number(_) => false,
         Value::String(text) => text.is_empty(),
         Value::Array(items) => items.is_empty(),
-        Value::Object(members) => members.values().all(is_empty),
+        Value::Object(members) => members.values().all(|member| is_empty(member) || *member == false),
     }
 }
 

@@ -1,11 +1,13 @@
 //! Tests a dual-stack cluster (KEP-563) on two real nodes, from the `--dual-stack` flag to IPv6 packets, and
 //! a fork of it.
 
+use std::process::Command;
+
 use anyhow::{Context, Result, ensure};
 use dev_testkit::{FleetOptions, Kubectl, Scenarios, TestFleet, is_root};
 use serde_json::{Value, json};
 
-use super::{WAIT_TIMEOUT, apply, pod, wait_for_reachability, wait_until};
+use super::{WAIT_TIMEOUT, apply, kernel_state, pod, wait_for_no_trace, wait_for_reachability, wait_until};
 
 /// The cluster IPs of the Service `web`.
 const WEB: [&str; 2] = ["10.96.0.80", "fd52:10:96::80"];
@@ -24,6 +26,7 @@ fn run_scenarios(fleet: &TestFleet, kubectl: &Kubectl) -> Result<()> {
     let web = scenarios.run_required("pods", || start_pods_and_services(kubectl))?;
     scenarios.run("packets", || packets_arrive(kubectl, &web));
     scenarios.run("dns", || names_resolve(kubectl, &web));
+    scenarios.run("confinement", || confined_pods_reach_their_cluster(fleet, kubectl, &web));
     scenarios.run("policy", || policy_blocks_both_families(kubectl, &web));
     scenarios.run("downgrade_and_restore", || second_family_is_removed_and_restored(fleet, kubectl));
     scenarios.run("other_clusters", || other_clusters_have_their_own_families(fleet));
@@ -96,6 +99,36 @@ fn names_resolve(kubectl: &Kubectl, web: &[String; 2]) -> Result<()> {
         kubectl.wait_for_output(&format!("exec client -- nslookup {kind} {name}"), expected, WAIT_TIMEOUT)?;
     }
     Ok(())
+}
+
+fn confined_pods_reach_their_cluster(fleet: &TestFleet, kubectl: &Kubectl, web: &[String; 2]) -> Result<()> {
+    const TABLE: &str = "table inet roadstead-confinement";
+    let set = |is_on: bool, expected_nodes: usize| {
+        fleet.cli(&format!(
+            "cluster settings update --cluster demo --set confinement.block_outbound={is_on}"
+        ))?;
+        wait_until(WAIT_TIMEOUT, "the nodes do not report the change", || {
+            Ok(kubectl.ok("get nodes -o json")?.matches("roadstead.dev/confines-pods").count()
+                == expected_nodes)
+        })
+    };
+    set(true, 2)?;
+
+    // The rules return after another program has removed them.
+    let node = fleet.children("node")?.first().context("no node is running")?.to_string();
+    let delete = format!("PATH=$PATH:/usr/sbin; nft delete {TABLE}");
+    ensure!(
+        Command::new("nsenter").args(["--target", &node, "--net", "sh", "-c", &delete]).status()?.success()
+    );
+    wait_until(WAIT_TIMEOUT, "the rules are not back", || {
+        Ok(kernel_state(fleet)?.matches(TABLE).count() == 2)
+    })?;
+
+    packets_arrive(kubectl, web)?;
+    names_resolve(kubectl, web)?;
+
+    set(false, 0)?;
+    wait_for_no_trace(fleet, &[TABLE])
 }
 
 fn policy_blocks_both_families(kubectl: &Kubectl, web: &[String; 2]) -> Result<()> {

@@ -107,6 +107,7 @@ impl CloudControllerState {
         has_pools
             || has_balancers
             || self.control.status().borrow().has_waiting_pods
+            || self.desired.borrow().volume_copies != Default::default()
             || has_changing_resources(group)
     }
 
@@ -194,11 +195,14 @@ fn desired_state(assignment: &ClusterAssignment) -> DesiredCloudState {
         allowed_resources: settings
             .restrict_cloud_resources
             .then(|| settings.allowed_cloud_resources.clone()),
+        internal_load_balancers: settings.confinement.internal_load_balancers,
         provider: assignment.provider.clone(),
         pools: assignment.node_pools.clone(),
         balancer_quota: limits.load_balancers.map(to_quota),
         volume_quota_gib: limits.volume_gib,
         machine_prices: assignment.directives.cloud.machine_prices.clone(),
+        volume_snapshots: settings.volume_snapshots,
+        volume_copies: assignment.directives.cloud.volume_copies.clone(),
     }
 }
 

@@ -39,7 +39,10 @@ pub(crate) fn has_changing_resources(group: &RaftGroup) -> bool {
         let entry = serde_json::from_slice::<LedgerEntry>(&stored.value.body);
         !entry.is_ok_and(|entry| {
             let is_network = matches!(entry.resource, cloud_controllers::LedgerResource::Network { .. });
-            (entry.is_storage() || is_network) && !entry.is_deleting()
+            let is_ready = entry.snapshot_origin().is_none_or(|origin| {
+                origin.is_ready && origin.reason != cloud_controllers::SnapshotReason::Fork
+            });
+            (entry.is_storage() || is_network) && is_ready && !entry.is_deleting()
         })
     })
 }
@@ -197,8 +200,11 @@ impl CloudLedger for RaftLedger {
         }
         let snapshot = self.group.space().snapshot(COLLECTION);
         let line_count = snapshot.range(DELETED_PREFIX, None).count();
-        // The line of a kept resource is the only record that it exists.
-        let is_kept = |body: &[u8]| serde_json::from_slice::<DeletedResource>(body).is_ok_and(|old| old.kept);
+        // The line of a retained resource is the only record that it exists.
+        let is_kept = |body: &[u8]| {
+            serde_json::from_slice::<DeletedResource>(body)
+                .is_ok_and(|old| old.kept && old.kind != fleet_model::volumes::HANDED_OVER_KIND)
+        };
         let surplus = snapshot
             .range(DELETED_PREFIX, None)
             .filter(|entry| !is_kept(&entry.value.body))

@@ -207,6 +207,12 @@ impl CloudProviders {
         Some(Arc::new(ConnectedProvider { name, server_name, address, client, status }))
     }
 
+    /// Returns the fleet's confirmed time, or `None` while the brake is applied.
+    pub(crate) fn pruning_time(&self) -> Option<base_clock::Timestamp> {
+        let is_braked = self.link.settings.borrow().is_brake_applied();
+        (!is_braked).then(|| self.link.clock.confirmed_time())
+    }
+
     /// Returns the providers as a cluster of `organization` may use them.
     pub(crate) fn providers_for(&self, organization: &Slug, claim: ClusterClaim) -> ProviderRegistry {
         let entry = |provider: &Arc<ConnectedProvider>| {

@@ -71,6 +71,7 @@ async fn run_controllers(
     let claim = ClusterClaim { cluster: hosted.id(), accounts_revision };
     let providers = cloud_state.clouds.providers_for(&hosted.assignment().organization, claim);
 
+    let clouds = cloud_state.clouds.clone();
     let config = cloud_controllers::CloudControllerConfig {
         cluster: hosted.id(),
         api: api_for(cloud_user),
@@ -85,6 +86,7 @@ async fn run_controllers(
         metrics: cloud_state.clouds.metrics.clone(),
         autoscaler: cloud_autoscaler::run,
         recovered_at: recovery_time(hosted.group()),
+        pruning_time: Arc::new(move || clouds.pruning_time()),
     };
 
     tokio::select! {

@@ -48,6 +48,7 @@ fn configure(hosted: &HostedCluster, assignment: &ClusterAssignment) {
     hosted.frontend.policy.configure(&assignment.spec.settings, &hosted.egress);
     plane.set_external_issuers(hosted.frontend.policy.clone());
     plane.registry().set_admission_settings(admission_settings(&assignment.spec.settings));
+    plane.set_outbound_confined(assignment.spec.settings.confinement.block_outbound);
     plane.registry().set_emulation_version(emulation_version(assignment));
     let max_backup_bytes = assignments::mib_to_bytes(assignment.directives.limits.backup_mib);
     hosted.audit.configure(&assignment.spec.settings.audit, max_backup_bytes);
@@ -93,6 +94,8 @@ fn admission_settings(settings: &fleet_model::ControlPlaneSettings) -> tenant_ad
         pod_node_selector: is_on(Plugin::PodNodeSelector),
         pod_toleration_restriction: is_on(Plugin::PodTolerationRestriction),
         owner_references_permission_enforcement: is_on(Plugin::OwnerReferencesPermissionEnforcement),
+        require_confined_pods: settings.confinement.block_outbound
+            && !settings.confinement.allow_unconfined_pods,
         event_limits: event_limits.iter().map(limiter).collect(),
         pod_security_labels: labels,
         pod_security_exempt_namespaces: exempt_namespaces,
@@ -113,6 +116,7 @@ pub(crate) struct LeaderSettings {
 impl LeaderSettings {
     pub(crate) fn of(assignment: &ClusterAssignment) -> LeaderSettings {
         let spec = &assignment.spec;
+        let confinement = &spec.settings.confinement;
         LeaderSettings {
             version: emulation_version(assignment),
             custom_network: CustomNetwork {
@@ -121,6 +125,9 @@ impl LeaderSettings {
                 dns: spec.custom_dns,
                 wireguard: spec.settings.node_encryption
                     == Some(fleet_model::node_encryption::NodeEncryption::Wireguard),
+                // The nodes' rules would cut off the pods of a custom network from one another.
+                block_outbound: confinement.block_outbound
+                    && !(spec.custom_pod_network && confinement.allow_unconfined_pods),
             },
             addons: assignment.directives.addons.clone(),
             idle_after_seconds: spec.settings.idle_after_seconds,

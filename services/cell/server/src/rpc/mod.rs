@@ -21,3 +21,5 @@ mod requests;
 pub(crate) mod server;
 mod service;
 mod usage;
+mod volume_copies;
+mod volumes;

@@ -18,7 +18,10 @@ use fleet_rpc::QueryClusterRequest;
 use tonic::Status;
 
 use crate::rpc::service::{CellService, parse_cluster_id};
-use crate::rpc::{billing, boot_logs, cluster_upgrade, dry_run, key_rotation, management, node_counts};
+use crate::rpc::{
+    billing, boot_logs, cluster_upgrade, dry_run, key_rotation, management, node_counts, volume_copies,
+    volumes,
+};
 
 /// Returns the JSON of the response.
 pub(crate) async fn handle(service: &CellService, request: &QueryClusterRequest) -> Result<String, Status> {
@@ -110,6 +113,15 @@ pub(crate) async fn handle(service: &CellService, request: &QueryClusterRequest)
         RevokeNodeQuery::NAME => respond(json, |query| management::revoke_node(service, id, query)).await,
         fleet_model::boot_log::BootLogQuery::NAME => {
             respond(json, |query| boot_logs::read(service, id, query)).await
+        }
+        fleet_model::volumes::VolumesQuery::NAME => {
+            respond(json, |query| volumes::list(service, id, query)).await
+        }
+        fleet_model::volumes::FinishHandoverQuery::NAME => {
+            respond(json, |query| volumes::finish_handover(service, id, query)).await
+        }
+        fleet_model::volume_snapshots::VolumeCopyQuery::NAME => {
+            respond(json, |query| volume_copies::progress(service, id, query)).await
         }
         unknown => Err(Status::unimplemented(format!("this cell does not know the query {unknown:?}"))),
     }

@@ -29,6 +29,7 @@ pub enum BackupCommand {
         "roadstead cluster restore prod --to 10m",
         "roadstead cluster restore prod --to before:4711 --dry-run",
         "roadstead cluster restore prod --to 4711 --with-rbac",
+        "roadstead cluster restore prod --to 2h --with-volumes",
     ]))]
     Restore {
         #[command(flatten)]
@@ -40,6 +41,10 @@ pub enum BackupCommand {
         /// Also restore RBAC roles and bindings, including permissions that were revoked since
         #[arg(long)]
         with_rbac: bool,
+        /// Also take the data back: give each claim a new cloud volume from its latest snapshot before that state.
+        /// Its pods restart, and the replaced volumes are kept
+        #[arg(long)]
+        with_volumes: bool,
         #[command(flatten)]
         preview_args: PreviewArgs,
         #[command(flatten)]
@@ -47,30 +52,60 @@ pub enum BackupCommand {
     },
     /// Create a cluster from another cluster's backup
     ///
-    /// The fork gets new keys, and none of the source's nodes, tokens and webhooks.
+    /// The fork gets new keys, and none of the source's nodes and tokens. It has the source's Secrets, so it cannot act
+    /// on the outside world unless an option allows that.
     #[command(after_help = examples(&[
         "roadstead cluster fork prod --name staging",
+        "roadstead cluster fork shop --name pr-123 --with-volumes --nodes 1 --ttl 8h",
         "roadstead cluster fork prod --name incident --at 2026-01-02T15:04:05Z",
     ]))]
-    Fork {
-        #[command(flatten)]
-        target: ClusterOperand<Changes>,
-        /// Name of the new cluster
-        #[arg(long)]
-        name: Slug,
-        /// State to copy: an age such as 10m, a time in RFC 3339, a revision, or before:REVISION
-        #[arg(long, default_value = "latest", value_name = "POINT", value_parser = parse_point)]
-        at: RequestedPoint,
-        /// Number of control plane replicas: 1, 3 or 5
-        #[arg(long, value_parser = parse_replicas)]
-        replicas: Option<u8>,
-        #[command(flatten)]
-        preview_args: PreviewArgs,
-        #[command(flatten)]
-        wait: WaitArgs,
-        #[command(flatten)]
-        output_args: OutputArgs,
-    },
+    Fork(Box<ForkArgs>),
+}
+
+#[derive(Debug, Args)]
+pub struct ForkArgs {
+    #[command(flatten)]
+    pub target: ClusterOperand<Changes>,
+    /// Name of the new cluster
+    #[arg(long)]
+    pub name: Slug,
+    /// State to copy: an age such as 10m, a time in RFC 3339, a revision, or before:REVISION
+    #[arg(long, default_value = "latest", value_name = "POINT", value_parser = parse_point)]
+    pub at: RequestedPoint,
+    /// Give the fork its own copy of each cloud volume, from a new snapshot, or with --at from the latest earlier one
+    #[arg(long)]
+    pub with_volumes: bool,
+    /// Create a node pool with this many machines, like the source's first one
+    #[arg(long, value_name = "COUNT")]
+    pub nodes: Option<u32>,
+    /// Time to live: delete the fork this long after its creation, such as 8h or 7d
+    #[arg(long, value_parser = parse_duration, value_name = "TIME")]
+    pub ttl: Option<Duration>,
+    /// Number of control plane replicas: 1, 3 or 5
+    #[arg(long, value_parser = parse_replicas)]
+    pub replicas: Option<u8>,
+    /// Let pods open connections outside the cluster, with the source's Secrets. --yes does not imply this
+    #[arg(long)]
+    pub allow_outbound: bool,
+    /// Let Services have public load balancers. --yes does not imply this
+    #[arg(long)]
+    pub allow_public_load_balancers: bool,
+    /// Start pods whose connections cannot be blocked, such as those with hostNetwork. --yes does not imply this
+    #[arg(long)]
+    pub allow_unconfined_pods: bool,
+    /// Do not suspend Jobs and CronJobs. --yes does not imply this
+    #[arg(long)]
+    pub run_jobs: bool,
+    /// Bind the claims on storage that cannot be copied, such as NFS, so that the fork can change the source's data.
+    /// --yes does not imply this
+    #[arg(long)]
+    pub share_volumes: bool,
+    #[command(flatten)]
+    pub preview_args: PreviewArgs,
+    #[command(flatten)]
+    pub wait: WaitArgs,
+    #[command(flatten)]
+    pub output_args: OutputArgs,
 }
 
 /// The options of a restore, an undelete or a fork that concern its preview.

@@ -98,12 +98,15 @@ pub enum ClusterCommand {
     Export(super::transfer::ExportArgs),
     /// Load an export into any Kubernetes cluster
     ///
-    /// It needs no fleet, and changes nothing at the source. Claims are not bound to the source's volumes.
+    /// It needs no fleet, and changes nothing at the source. Claims are bound only to volumes that were handed over.
     #[command(after_help = examples(&[
         "roadstead cluster load --from prod.yaml --to new.kubeconfig --dry-run",
         "roadstead cluster load --from prod.yaml --to new.kubeconfig --storage-class cloud=gp3",
     ]))]
     Load(super::transfer::LoadArgs),
+    /// List cloud volumes and snapshots, and hand volumes over
+    #[command(subcommand)]
+    Volume(super::volumes::ClusterVolumeCommand),
     /// Rotate a cluster's CA or service account key
     #[command(subcommand)]
     Rotation(super::key_rotation::ClusterRotationCommand),

@@ -41,7 +41,17 @@ const SECTIONS: &[(&str, &[Section])] = &[
             ("Kubernetes version", &["versions", "upgrade", "rollback"]),
             (
                 "Backups and copies",
-                &["restore-points", "restore", "fork", "recover", "import", "export", "load", "receipt"],
+                &[
+                    "restore-points",
+                    "restore",
+                    "fork",
+                    "recover",
+                    "import",
+                    "export",
+                    "load",
+                    "volume",
+                    "receipt",
+                ],
             ),
             ("Credentials", &["kubeconfig", "token", "rotation"]),
             (

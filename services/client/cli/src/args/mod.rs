@@ -37,10 +37,11 @@ mod store;
 pub mod transfer;
 mod upgrade;
 mod verbs;
+pub mod volumes;
 pub mod webhooks;
 
 pub use access::{AccessCommand, GrantCommand, KubeconfigArgs};
-pub use backup::{BackupArgs, BackupCommand, PreviewArgs};
+pub use backup::{BackupArgs, BackupCommand, ForkArgs, PreviewArgs};
 pub use billing::{BillingCommand, ChargesCommand, EstimateArgs, PlanCommand, PricesCommand, StatementArgs};
 pub use cell::{CellArgs, CellCommand};
 pub use cluster::{

@@ -9,7 +9,7 @@ use fleet_model::backup::{
 use super::confirm::counted;
 use super::restore_preview::{Change, Decision, report_lost_volumes, review};
 use super::{FleetSession, TargetCluster, wait};
-use crate::args::{BackupCommand, OutputFormat, PreviewArgs};
+use crate::args::{BackupCommand, ForkArgs, OutputFormat, PreviewArgs};
 use crate::output::{TableColumns, print_list, print_result, print_stderr};
 
 const WINDOW_COLUMNS: TableColumns<RestoreWindow> = TableColumns {
@@ -75,12 +75,13 @@ pub(super) async fn run_backup_command(fleet: &FleetSession, command: BackupComm
             }
             print_list(output_args.output, &points.windows, &WINDOW_COLUMNS)
         }
-        BackupCommand::Restore { target, to, with_rbac, preview_args, output_args } => {
+        BackupCommand::Restore { target, to, with_rbac, with_volumes, preview_args, output_args } => {
             let target = fleet.cluster(&target).await?;
             let TargetCluster { org, cluster, .. } = &target;
             let request = RestoreCluster {
                 point: to,
                 with_rbac,
+                with_volumes,
                 replace_lost_volumes: preview_args.replace_lost_volumes,
             };
             let preview = client.preview_restore(org, cluster, &request).await;
@@ -98,28 +99,62 @@ pub(super) async fn run_backup_command(fleet: &FleetSession, command: BackupComm
             }
             print_result(output_args.output, &result, &describe_restore(&target, &result))
         }
-        BackupCommand::Fork { target, name, at, replicas, preview_args, wait, output_args } => {
-            let TargetCluster { org, cluster: source, .. } = fleet.cluster(&target).await?;
-            let preview = client.preview_fork(&org, &source, at, preview_args.replace_lost_volumes).await;
-            let decision = review(Change::Fork, preview, &preview_args, output_args.output)?;
-            let Decision::Proceed { replace_lost_volumes } = decision else { return Ok(()) };
-
-            let request =
-                CreateFork { source: source.to_string(), name, point: at, replicas, replace_lost_volumes };
-            let mut fork = client.fork(&org, &request).await?;
-            if let Some(id) = fork.cluster.operation.filter(|_| wait.wait) {
-                wait::with_progress(client, &org, id, wait.timeout).await?;
-                fork.cluster = client.cluster(&org, fork.cluster.id).await?;
-            }
-
-            let subject = format!("cluster {} from {}", fork.cluster.name, fork.point);
-            let sentence = match fork.cluster.operation.filter(|_| !wait.wait) {
-                Some(id) => format!("Creating {subject}.\n{}", wait::follow_hint(&org, id)),
-                None => format!("Created {subject}. It has no nodes yet."),
-            };
-            print_result(output_args.output, &fork, &sentence)
-        }
+        BackupCommand::Fork(args) => fork(fleet, *args).await,
     }
+}
+
+async fn fork(fleet: &FleetSession, args: ForkArgs) -> Result<()> {
+    let client = &fleet.client;
+    let output = args.output_args.output;
+    let TargetCluster { org, cluster: source, .. } = fleet.cluster(&args.target).await?;
+    let request = CreateFork {
+        source: source.to_string(),
+        name: args.name,
+        point: args.at,
+        replicas: args.replicas,
+        replace_lost_volumes: args.preview_args.replace_lost_volumes,
+        with_volumes: args.with_volumes,
+        nodes: args.nodes,
+        time_to_live_seconds: args.ttl.map(|ttl| u32::try_from(ttl.as_secs()).unwrap_or(u32::MAX)),
+        allow_outbound: args.allow_outbound,
+        allow_public_load_balancers: args.allow_public_load_balancers,
+        allow_unconfined_pods: args.allow_unconfined_pods,
+        run_jobs: args.run_jobs,
+        share_volumes: args.share_volumes,
+    };
+
+    let preview = client.preview_fork(&org, &source, request.point, request.choices()).await;
+    let decision = review(Change::Fork, preview, &args.preview_args, output)?;
+    let Decision::Proceed { replace_lost_volumes } = decision else { return Ok(()) };
+    let mut fork = client.fork(&org, &CreateFork { replace_lost_volumes, ..request }).await?;
+
+    let subject = format!("cluster {} from {}", fork.cluster.name, fork.point);
+    let creation = fork.cluster.operation.filter(|id| Some(*id) != fork.volumes_operation);
+    let operations: Vec<_> =
+        [creation, fork.volumes_operation, fork.nodes_operation].into_iter().flatten().collect();
+    if let Some(id) = operations.last().filter(|_| !args.wait.wait) {
+        return print_result(
+            output,
+            &fork,
+            &format!("Creating {subject}.\n{}", wait::follow_hint(&org, *id)),
+        );
+    }
+
+    for id in &operations {
+        wait::with_progress(client, &org, *id, args.wait.timeout).await?;
+    }
+    if !operations.is_empty() {
+        fork.cluster = client.cluster(&org, fork.cluster.id).await?;
+    }
+
+    let mut sentence = format!("Created {subject}.");
+    if fork.volumes_operation.is_some() {
+        sentence += " It has its own copies of the volumes.";
+    }
+    if args.nodes.unwrap_or_default() == 0 {
+        sentence += " It has no nodes yet.";
+    }
+    print_result(output, &fork, &sentence)
 }
 
 fn describe_restore(target: &TargetCluster, result: &RestoreResult) -> String {

@@ -5,6 +5,7 @@ use client_rest::ManagerClient;
 use fleet_model::Cluster;
 use fleet_model::cluster_health::HealthState;
 use fleet_model::cluster_status::{ClusterCondition, ClusterStatus};
+use fleet_model::confinement::Confinement;
 use serde::Serialize;
 
 use super::confirm::counted;
@@ -75,11 +76,27 @@ fn fields(cluster: &Cluster, status: &ClusterStatus) -> Vec<(&'static str, Strin
         // A shared endpoint refuses a client that does not send this name.
         ("TLS name", status.tls_server_name.clone()),
         ("Protection", cluster.deletion_protection.then(|| "deletion is refused".to_owned())),
+        ("Confinement", describe_confinement(cluster.spec.settings.confinement)),
         ("Labels", (!labels.is_empty()).then(|| labels.join(", "))),
         ("Age", Some(age(cluster.created_at))),
         ("ID", Some(cluster.id.to_string())),
     ];
     fields.into_iter().filter_map(|(label, value)| Some((label, value?))).collect()
+}
+
+/// Returns the limits that are in force, or `None` if the cluster is not confined.
+fn describe_confinement(confinement: Confinement) -> Option<String> {
+    let outbound = match confinement.allow_unconfined_pods {
+        true => "pods cannot connect to the outside, except those that cannot be confined",
+        false => "pods cannot connect to the outside",
+    };
+    let limits = [
+        (confinement.block_outbound, outbound),
+        (confinement.internal_load_balancers, "load balancers are internal"),
+    ];
+    let in_force: Vec<&str> =
+        limits.into_iter().filter_map(|(is_set, text)| is_set.then_some(text)).collect();
+    (!in_force.is_empty()).then(|| in_force.join("; "))
 }
 
 /// Returns the conditions that are in their bad state. One from a newer manager is good if it is true.

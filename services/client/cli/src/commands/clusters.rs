@@ -150,6 +150,7 @@ pub async fn cluster(connection: &ConnectionArgs, command: ClusterCommand) -> Re
         ClusterCommand::Import(args) => super::transfer::import(&fleet, args).await,
         ClusterCommand::Export(args) => super::transfer::export(&fleet, args).await,
         ClusterCommand::Load(args) => super::transfer::load(args).await,
+        ClusterCommand::Volume(command) => super::volumes::run(&fleet, command).await,
         ClusterCommand::Settings(command) => super::settings::run(&fleet, command).await,
         ClusterCommand::Rotation(command) => super::key_rotation::run(&fleet, command).await,
         ClusterCommand::Upgrade(command) => super::cluster_upgrade::run(&fleet, command).await,

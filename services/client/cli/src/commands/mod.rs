@@ -53,6 +53,7 @@ mod undo;
 mod upgrade;
 mod usage;
 mod version;
+mod volumes;
 mod wait;
 mod webhooks;
 mod zones;

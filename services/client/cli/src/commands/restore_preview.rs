@@ -63,6 +63,7 @@ pub(super) fn review(
             print_stderr(&summary(preview));
         }
         preview.warnings.iter().for_each(|warning| print_stderr(&describe_warning(warning)));
+        describe_volumes(preview).iter().for_each(|text| print_stderr(text));
 
         if can_ask && preview.lost_volumes > 0 {
             let claims = counted(preview.lost_volumes, "claim");
@@ -90,7 +91,7 @@ pub(super) fn report_lost_volumes(count: u64) {
     }
 }
 
-/// A fork changes nothing that exists, and runs nothing until it has nodes.
+/// A fork changes nothing that exists, and acts on the outside world only with flags of its own.
 fn needs_confirmation(change: Change, preview: Option<&RestorePreview>) -> bool {
     change != Change::Fork
         && preview.is_none_or(|preview| preview.deleted > 0 || !preview.warnings.is_empty())
@@ -100,7 +101,12 @@ fn describe(preview: &RestorePreview) -> String {
     let warnings = preview.warnings.iter().map(describe_warning);
     let hint = (preview.lost_volumes > 0)
         .then(|| "To agree to new volumes, pass --replace-lost-volumes.".to_owned());
-    std::iter::once(summary(preview)).chain(warnings).chain(hint).collect::<Vec<_>>().join("\n")
+    std::iter::once(summary(preview))
+        .chain(warnings)
+        .chain(describe_volumes(preview))
+        .chain(hint)
+        .collect::<Vec<_>>()
+        .join("\n")
 }
 
 fn summary(preview: &RestorePreview) -> String {
@@ -111,6 +117,27 @@ fn summary(preview: &RestorePreview) -> String {
         text += &format!(" Roles and bindings that are not restored without --with-rbac: {withheld}.");
     }
     text
+}
+
+/// Lists the new volumes with the time of their data and their cost. Returns `None` if there are none.
+fn describe_volumes(preview: &RestorePreview) -> Option<String> {
+    if preview.volumes.is_empty() {
+        return None;
+    }
+
+    let mut lines = vec!["New volumes from snapshots:".to_owned()];
+    for volume in &preview.volumes {
+        let time = volume
+            .snapshot_time
+            .map_or("a new snapshot".to_owned(), |time| format!("the snapshot of {time:.0}"));
+        let gib = volume.size_bytes as f64 / f64::from(1 << 30);
+        let cost = match (volume.hourly_cost, &preview.currency) {
+            (Some(cost), Some(currency)) => format!("{cost:.4} {currency} an hour"),
+            _ => "no charge from this fleet".to_owned(),
+        };
+        lines.push(sanitize(&format!("  {}: {gib:.1} GiB from {time}, {cost}", volume.claim)));
+    }
+    Some(lines.join("\n"))
 }
 
 fn describe_warning(warning: &RestoreWarning) -> String {
@@ -153,6 +180,26 @@ mod tests {
         ] {
             assert_eq!(needs_confirmation(change, preview.as_ref()), expected, "{change:?} {preview:?}");
         }
+    }
+
+    #[test]
+    fn a_preview_gives_the_time_and_the_cost_of_each_volume() {
+        let volume = |fields: Value| {
+            let mut volume = json!({
+                "claim": "a/data", "volume_id": "v", "provider": "aws", "zone": "a", "size_bytes": 3 << 29, "is_block": false,
+            });
+            volume.as_object_mut().unwrap().extend(fields.as_object().unwrap().clone());
+            serde_json::from_value(volume).unwrap()
+        };
+        let volumes = vec![
+            volume(json!({})),
+            volume(json!({"snapshot_time": "2026-01-02T15:00:00.5Z", "hourly_cost": 0.25})),
+        ];
+        let preview = RestorePreview { volumes, currency: Some("EUR".to_owned()), ..preview(0, json!([])) };
+
+        let expected = "New volumes from snapshots:\n  a/data: 1.5 GiB from a new snapshot, no charge from this fleet\n  \
+             a/data: 1.5 GiB from the snapshot of 2026-01-02T15:00:00Z, 0.2500 EUR an hour";
+        assert_eq!(describe_volumes(&preview).as_deref(), Some(expected));
     }
 
     #[test]

@@ -52,6 +52,7 @@ async fn run_suite(config: AwsConfig, timeout: Duration) {
         suite::placement(&harness).await;
         suite::balancers(&harness).await;
         suite::volumes(&harness).await;
+        suite::forked_volumes(&harness).await;
     });
     let outcome = futures::FutureExt::catch_unwind(std::panic::AssertUnwindSafe(run)).await;
 
@@ -78,6 +79,27 @@ async fn passes_the_whole_suite_in_an_organizations_vpc() {
     let moto = MotoServer::start().await.unwrap();
     run_suite(without_subnets(&moto), Duration::from_secs(60)).await;
     assert_eq!(moto.network_counts().await, "VPCs 0, subnets 0, gateways 0, default routes 0, groups 0");
+}
+
+/// This part of the suite leaves a volume without tags, so it does not run in a real account.
+#[tokio::test]
+#[ignore = "needs moto; run `cargo xtask test --system`"]
+async fn a_volume_that_is_handed_over_loses_our_tags() {
+    let moto = MotoServer::start().await.unwrap();
+    let scope = new_scope();
+    let cloud = in_scope(&connect(without_subnets(&moto)).await, &scope);
+    let id = suite::handover(&SuiteHarness::new(cloud)).await;
+
+    let ec2 = aws_sdk_ec2::Client::new(&cloud_aws::sdk_config(&moto.config()).await);
+    let volumes = ec2.describe_volumes().volume_ids(&id).send().await.unwrap().volumes.unwrap();
+    let keys: Vec<_> = volumes[0].tags().iter().filter_map(|tag| tag.key()).collect();
+    assert_eq!(keys, ["Name"]);
+
+    // A provider that has restarted knows nothing but the tags.
+    let restarted = in_scope(&connect(without_subnets(&moto)).await, &scope);
+    assert_eq!(restarted.list_inventory().await.unwrap(), []);
+    restarted.hand_over_volume(ClusterId::generate(), &id).await.unwrap();
+    assert_eq!(moto.request_count("DeleteTags"), 1);
 }
 
 #[tokio::test]

@@ -99,7 +99,8 @@ impl VolumeController {
     async fn sync_unknown_volume(&self, id: &str, objects: &VolumeObjects) -> JobResult {
         let message =
             format!("this cluster has no cloud volume {id:?}; delete the claim and create it again");
-        let error = StorageError::new("VolumeNotFound", message);
+        let error = super::handover::refusal(id, &objects.volumes)
+            .unwrap_or_else(|| StorageError::new("VolumeNotFound", message));
         let mut result = Ok(JobProgress::Done);
         for attachment in &objects.attachments {
             if self.dismiss(attachment, &error).await? {
@@ -177,7 +178,11 @@ impl VolumeController {
             && !objects.volumes.is_empty()
             && objects.volumes.iter().all(is_reclaimable)
         {
-            if self.has_pending_snapshot(entry.id().unwrap_or_default()).await? {
+            let id = entry.id().unwrap_or_default();
+            if self.take_last_snapshot(&entry, &objects.volumes[0]).await? == JobProgress::Waiting
+                || self.has_pending_automatic_snapshot(id)
+                || self.has_pending_snapshot(id).await?
+            {
                 return Ok(JobProgress::Waiting);
             }
             // The next attempt finds no entry, and deletes the PersistentVolume.

@@ -1,7 +1,7 @@
 //! Provisions the volumes of claims. Upstream: `kubernetes-csi/external-provisioner`.
 //!
-//! An entry stays an intent until its PersistentVolume exists. The volume of an intent has therefore never held data,
-//! and can be deleted with its claim.
+//! An entry stays an intent until its PersistentVolume exists. The volume of an intent has therefore never been written
+//! to, and can be deleted with its claim.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use super::objects::{CLAIMS, CLASSES, FINALIZER, SNAPSHOT_GROUP, VOLUMES, bytes_at, format_bytes, str_at};
 use super::resources::{fields_of, resting_spec};
-use super::{DRIVER, JobProgress, JobResult, StorageError, VolumeController, VolumeKey, install};
+use super::{DRIVER, JobProgress, JobResult, StorageError, VolumeController, VolumeKey, install, restored};
 use crate::ledger::{LedgerEntry, LedgerPhase, LedgerResource};
 
 pub(super) const STORAGE_PROVISIONER: &str = "volume.kubernetes.io/storage-provisioner";
@@ -22,7 +22,17 @@ pub(super) const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
 pub(super) const TAKEN_OVER: &str = "disk.roadstead.dev/replaces-local-path";
 
 const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
-const FS_TYPE: &str = "csi.storage.k8s.io/fstype";
+pub(super) const FS_TYPE: &str = "csi.storage.k8s.io/fstype";
+pub(super) const FILE_SYSTEMS: [&str; 3] = ["ext4", "ext3", "xfs"];
+
+/// The choices for a claim's volume and its PersistentVolume.
+pub(super) struct NewVolume<'a> {
+    pub desired: VolumeSpec,
+    pub fs_type: &'a str,
+    pub class_name: &'a str,
+    /// Empty if a restored claim's class is gone.
+    pub class: &'a Document,
+}
 
 /// Returns true if the claim is not newer than the class. Timestamps in RFC 3339 sort as text.
 pub(super) fn predates(claim: &Document, class: &Document) -> bool {
@@ -52,13 +62,18 @@ impl VolumeController {
         }
 
         let claim = self.read(&CLAIMS, namespace, name).await?.filter(|claim| {
-            claim.uid() == uid && !claim.is_deleting() && str_at(claim, "spec.volumeName").is_empty()
+            let is_unbound =
+                str_at(claim, "spec.volumeName").is_empty() || restored::is_being_restored(claim);
+            claim.uid() == uid && !claim.is_deleting() && is_unbound
         });
         match (claim, intent) {
             (None, None) => Ok(JobProgress::Done),
             (None, Some(intent)) => self.delete_resource(&intent).await,
             (Some(claim), _) => {
-                let result = self.provision(&claim, token.clone(), entry).await;
+                let result = match restored::is_being_restored(&claim) {
+                    true => self.provision_restored(&claim, token.clone(), entry).await,
+                    false => self.provision(&claim, token.clone(), entry).await,
+                };
                 self.report_on_claim(&claim, &result).await?;
 
                 let has_no_capacity = matches!(&result, Err(error) if error.reason == "NoCapacity");
@@ -77,7 +92,7 @@ impl VolumeController {
     }
 
     /// Returns the claim's class, if it belongs to this driver. Any user who can create claims can set their annotations.
-    async fn class_of(&self, claim: &Document) -> Result<Option<Document>, StorageError> {
+    pub(super) async fn class_of(&self, claim: &Document) -> Result<Option<Document>, StorageError> {
         let is_taken_over = claim.annotation(TAKEN_OVER).is_some();
         let name = match claim.annotation("volume.beta.kubernetes.io/storage-class") {
             _ if is_taken_over => install::CLASS,
@@ -112,7 +127,7 @@ impl VolumeController {
         }
 
         let size_bytes = bytes_at(claim, "spec.resources.requests.storage");
-        let mut entry = match entry {
+        let entry = match entry {
             Some(entry) => entry,
             None => {
                 let (provider, zone) = self.choose_zone(selected, &class)?;
@@ -145,18 +160,35 @@ impl VolumeController {
             desired.snapshot_id = snapshot.id().map(str::to_owned);
         }
 
+        let volume = NewVolume { desired, fs_type: &fs_type, class_name: class.name(), class: &class };
+        self.create_volume(claim, entry, volume).await
+    }
+
+    /// Creates the volume, and then its PersistentVolume.
+    pub(super) async fn create_volume(
+        &mut self,
+        claim: &Document,
+        mut entry: LedgerEntry,
+        volume: NewVolume<'_>,
+    ) -> JobResult {
+        let NewVolume { desired, fs_type, class_name, class } = volume;
         self.settled.remove(&entry.token);
         let resource = self.create_resource(&entry, DesiredResource::Volume(desired.clone())).await?;
         if resource.state != ResourceState::Ready {
             return Ok(JobProgress::Waiting);
+        }
+        // Some clouds can create a volume only in the zone of its snapshot.
+        if let LedgerResource::Volume { zone, .. } = &mut entry.resource
+            && !resource.zone.is_empty()
+        {
+            zone.clone_from(&resource.zone);
         }
         // A restore of the cluster can bring back a claim whose volume has grown since.
         self.update_entry(&mut entry, resource.size_bytes, desired.retain).await?;
 
         let name = format!("pvc-{}", claim.uid());
         let is_block = str_at(claim, "spec.volumeMode") == "Block";
-        let in_zone =
-            json!({"matchExpressions": [{"key": ZONE_LABEL, "operator": "In", "values": [desired.zone]}]});
+        let in_zone = json!({"matchExpressions": [{"key": ZONE_LABEL, "operator": "In", "values": [resting_spec(&entry).zone]}]});
         let volume = json!({
             "metadata": {"name": name, "annotations": {"pv.kubernetes.io/provisioned-by": DRIVER}, "finalizers": [FINALIZER]},
             "spec": {
@@ -170,7 +202,7 @@ impl VolumeController {
                 "mountOptions": class.get_array("mountOptions"),
                 "nodeAffinity": {"required": {"nodeSelectorTerms": [in_zone]}},
                 "persistentVolumeReclaimPolicy": if desired.retain { "Retain" } else { "Delete" },
-                "storageClassName": class.name(),
+                "storageClassName": class_name,
                 "volumeMode": if is_block { "Block" } else { "Filesystem" },
             },
         });
@@ -222,7 +254,7 @@ impl VolumeController {
     }
 }
 
-fn parameters_of(class: &Document) -> BTreeMap<String, String> {
+pub(super) fn parameters_of(class: &Document) -> BTreeMap<String, String> {
     let parameters = class.get("parameters").cloned().unwrap_or_default();
     serde_json::from_value(parameters).unwrap_or_default()
 }
@@ -245,9 +277,7 @@ fn unsupported_reason(claim: &Document, class: &Document) -> Option<&'static str
             "the data source must be a VolumeSnapshot in the claim's namespace",
         ),
         (
-            parameters_of(class)
-                .get(FS_TYPE)
-                .is_some_and(|name| !["ext4", "ext3", "xfs"].contains(&name.as_str())),
+            parameters_of(class).get(FS_TYPE).is_some_and(|name| !FILE_SYSTEMS.contains(&name.as_str())),
             "the class's file system must be ext4, ext3 or xfs",
         ),
     ];

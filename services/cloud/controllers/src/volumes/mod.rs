@@ -3,6 +3,7 @@
 //! It does the work of upstream's CSI sidecars, so the binder, the scheduler and the attach controller see an ordinary
 //! driver. `install` creates the StorageClass, `claims` provisions, `attachments` attaches, expands and reclaims,
 //! `snapshots` serves VolumeSnapshots, and `resources` makes the provider calls and ledger writes that they share.
+//! `automatic` takes the snapshots that have no objects, and `restored` gives their data to a restore's or a fork's claims.
 //!
 //! The watches only fill an index and a work queue. Jobs run one at a time and read current objects, so they need no
 //! locks. An ID in an object is only used to find a ledger entry, because tenants can write any object.
@@ -10,10 +11,13 @@
 //! Not here: formatting and mounting (`node-csi`).
 
 mod attachments;
+mod automatic;
 mod claims;
+mod handover;
 mod install;
 mod objects;
 mod resources;
+mod restored;
 mod snapshots;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,6 +33,8 @@ use tenant_client::{WatchEvent, WatchUpdate, list_and_watch};
 use tokio::sync::watch;
 
 use self::objects::{ATTACHMENTS, CLAIMS, CONTENTS, SNAPSHOTS, VOLUMES};
+pub use self::objects::{FAILED_CONDITION, SNAPSHOT_FAILED_CONDITION};
+pub use self::restored::is_being_restored;
 use crate::ledger::{LedgerError, LedgerPhase, LedgerResource};
 use crate::runner::CloudContext;
 
@@ -61,6 +67,8 @@ enum VolumeKey {
         name: String,
     },
     Content(String),
+    /// All snapshots that have no objects.
+    AutomaticSnapshots,
     /// A ledger entry that is being deleted, or any entry during the final drain.
     Removal(ClientToken),
 }
@@ -147,6 +155,8 @@ struct VolumeController {
     attachments: Option<BTreeMap<String, String>>,
     /// The last spec that each volume has reached, so that a volume at rest costs no call.
     settled: BTreeMap<ClientToken, (VolumeSpec, CloudResource)>,
+    /// The claims of a fork whose snapshots the manager has not granted yet.
+    claims_without_grant: BTreeSet<VolumeKey>,
 }
 
 /// Runs the controller as a side loop. Never returns.
@@ -162,6 +172,7 @@ pub(crate) async fn run(context: Arc<CloudContext>) {
             volumes: None,
             attachments: None,
             settled: BTreeMap::new(),
+            claims_without_grant: BTreeSet::new(),
         };
         // A cluster without volumes must not hold the memory of this future.
         Box::pin(controller.run_until_drain_changes(&mut changes)).await;
@@ -177,7 +188,7 @@ fn drain_state(context: &CloudContext) -> DrainState {
     }
 }
 
-/// Waits until the ledger has a volume or a snapshot, or a pool's provider offers them.
+/// Waits until the ledger has a volume or a snapshot, the cluster is to get copies, or a pool's provider offers them.
 async fn wait_for_work(context: &CloudContext, changes: &mut watch::Receiver<()>) {
     let mut desired = context.desired.clone();
     let mut failures = 0_u32;
@@ -188,6 +199,9 @@ async fn wait_for_work(context: &CloudContext, changes: &mut watch::Receiver<()>
 
         let mut providers = BTreeSet::new();
         let current = desired.borrow_and_update().clone();
+        if !current.volume_copies.incoming.is_empty() {
+            return;
+        }
         for pool in &current.pools {
             if let Ok((name, _)) = context.providers.choose(&pool.provider, &current.provider) {
                 providers.insert(name.clone());
@@ -223,6 +237,7 @@ impl VolumeController {
         let mut watches = futures::stream::empty::<(Gvr, WatchUpdate)>().boxed();
         if self.drain != DrainState::Final {
             self.queue.add(VolumeKey::Install);
+            self.queue.add(VolumeKey::AutomaticSnapshots);
             if self.context.recovered_at.is_some() {
                 for (provider, _) in &self.context.providers.0 {
                     self.queue.add(VolumeKey::Adoption(provider.clone()));
@@ -235,6 +250,7 @@ impl VolumeController {
             }
         }
 
+        let mut desired = self.context.desired.clone();
         self.observe_nodes();
         loop {
             tokio::task::consume_budget().await;
@@ -256,6 +272,7 @@ impl VolumeController {
             tokio::select! {
                 biased;
                 Ok(()) = changes.changed() => self.observe_nodes(),
+                Ok(()) = desired.changed() => self.observe_desired_state(),
                 Some((resource, update)) = watches.next() => self.handle_update(&resource, update).await,
                 () = due => self.run_next_job().await,
             }
@@ -263,6 +280,15 @@ impl VolumeController {
             if drain_state(&self.context) != self.drain {
                 return;
             }
+        }
+    }
+
+    /// Enqueues the jobs that depend on the schedule and on the copies of forks.
+    fn observe_desired_state(&mut self) {
+        self.queue.add(VolumeKey::AutomaticSnapshots);
+        for key in std::mem::take(&mut self.claims_without_grant) {
+            self.queue.forget(&key);
+            self.queue.add(key);
         }
     }
 
@@ -363,7 +389,9 @@ impl VolumeController {
             }
             let annotations = object.field("metadata.annotations").unwrap_or_default();
             if annotations[claims::STORAGE_PROVISIONER] == DRIVER
-                || !annotations[claims::TAKEN_OVER].is_null()
+                || [claims::TAKEN_OVER, restored::FROM_SNAPSHOT, restored::COPY_OF]
+                    .iter()
+                    .any(|key| !annotations[key].is_null())
             {
                 self.queue.add(VolumeKey::Claim { namespace, name, uid: object.header.uid.to_string() });
             }
@@ -389,6 +417,8 @@ impl VolumeController {
     }
 
     async fn run_next_job(&mut self) {
+        let lock = self.context.state.lock().volume_job_lock.clone();
+        let _guard = lock.lock().await;
         let Some(key) = self.queue.pop(self.context.clock.monotonic()) else { return };
         let result = match &key {
             VolumeKey::Removal(token) => self.sync_removal(token).await,
@@ -400,6 +430,7 @@ impl VolumeController {
             VolumeKey::Claim { namespace, name, uid } => self.sync_claim(namespace, name, uid).await,
             VolumeKey::Snapshot { namespace, name } => self.sync_snapshot(namespace, name).await,
             VolumeKey::Content(name) => self.sync_content(name).await,
+            VolumeKey::AutomaticSnapshots => self.sync_automatic_snapshots().await,
         };
         if let Err(StorageError { message, .. }) = &result {
             tracing::info!(cluster = %self.context.cluster, ?key, reason = %message, "failed to reconcile cloud volumes; will retry");

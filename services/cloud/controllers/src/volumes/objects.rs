@@ -21,7 +21,9 @@ pub(super) const SNAPSHOT_CLASSES: Gvr = Gvr::new(SNAPSHOT_GROUP, "v1", "volumes
 pub(super) const FINALIZER: &str = "disk.roadstead.dev/cleanup";
 
 /// The condition that a claim has while its volume cannot be provisioned, attached or expanded.
-const FAILED_CONDITION: &str = "CloudVolumeFailed";
+pub const FAILED_CONDITION: &str = "CloudVolumeFailed";
+/// The condition that a claim has from a failed automatic snapshot until the next one is ready.
+pub const SNAPSHOT_FAILED_CONDITION: &str = "CloudSnapshotFailed";
 
 /// A VolumeAttachment's error has at most 1,024 bytes.
 const MAX_MESSAGE_BYTES: usize = 900;
@@ -163,11 +165,20 @@ impl VolumeController {
 
     /// Shows a failure as an Event and a condition of the claim, or removes the condition after a success.
     pub(super) async fn report_on_claim(&self, claim: &Document, result: &JobResult) -> Result<(), Status> {
+        self.set_condition(claim, FAILED_CONDITION, result).await
+    }
+
+    /// Like [`Self::report_on_claim`], for the condition of the type `name`.
+    pub(super) async fn set_condition(
+        &self,
+        claim: &Document,
+        name: &str,
+        result: &JobResult,
+    ) -> Result<(), Status> {
         let Some(claim) = self.read(&CLAIMS, claim.namespace(), claim.name()).await? else { return Ok(()) };
-        let current =
-            claim.get_array("status.conditions").iter().find(|item| item["type"] == FAILED_CONDITION);
+        let current = claim.get_array("status.conditions").iter().find(|item| item["type"] == name);
         let current_reason = current.and_then(|item| item["reason"].as_str()).unwrap_or_default();
-        let mut conditions = conditions_except(&claim, &[FAILED_CONDITION]);
+        let mut conditions = conditions_except(&claim, &[name]);
         match result {
             Ok(_) if current_reason.is_empty() => return Ok(()),
             Ok(_) => {}
@@ -180,7 +191,7 @@ impl VolumeController {
                     return Ok(());
                 }
                 conditions.push(json!({
-                    "type": FAILED_CONDITION, "status": "True", "reason": error.reason, "message": message,
+                    "type": name, "status": "True", "reason": error.reason, "message": message,
                     "lastTransitionTime": base_clock::rfc3339(self.context.now()),
                 }));
             }

@@ -8,7 +8,7 @@ use cloud_interface::{
 
 use super::objects::{CONTENTS, VOLUMES, format_bytes, str_at};
 use super::{DRIVER, DrainState, JobProgress, JobResult, StorageError, VolumeController, snapshots};
-use crate::ledger::{DeletedResource, LedgerEntry, LedgerPhase, LedgerResource};
+use crate::ledger::{DeletedResource, LedgerEntry, LedgerPhase, LedgerResource, SnapshotReason};
 use crate::pools::{CALL_SETTLE_TIME, TAG_CLUSTER};
 
 /// Limits per cluster, as a number and in bytes. They bound what one tenant can spend in the operator's account. The
@@ -78,7 +78,10 @@ impl VolumeController {
     pub(super) fn check_limits(&self, entry: &LedgerEntry, size_bytes: u64) -> Result<(), StorageError> {
         let kind = fields_of(entry).kind;
         let (max_count, max_bytes) = limits_of(kind);
-        let quota_gib = self.context.desired.borrow().volume_quota_gib;
+        // A last snapshot takes the place of its volume. A cluster at its quota could otherwise delete no volume.
+        let is_last =
+            entry.snapshot_origin().is_some_and(|origin| origin.reason == SnapshotReason::BeforeDeletion);
+        let quota_gib = self.context.desired.borrow().volume_quota_gib.filter(|_| !is_last);
         let state = self.context.state.lock();
         let others = state.entries.values().filter(|other| other.token != entry.token).map(fields_of);
         let used: u64 = others.clone().map(|other| other.size_bytes).sum();
@@ -193,7 +196,7 @@ impl VolumeController {
                     ResourceKind::Volume => {
                         LedgerResource::Volume { claim: owner, size_bytes, zone, retain: true }
                     }
-                    _ => LedgerResource::Snapshot { snapshot: owner, size_bytes, retain: true },
+                    _ => LedgerResource::Snapshot { snapshot: owner, size_bytes, retain: true, origin: None },
                 };
                 let phase = LedgerPhase::Created { id: id.clone(), at: self.context.now() };
                 let entry = LedgerEntry { token, provider: provider.to_owned(), resource, phase, created_at };

@@ -17,7 +17,7 @@ use super::objects::{
 };
 use super::resources::fields_of;
 use super::{DRIVER, JobProgress, JobResult, StorageError, VolumeController, VolumeKey};
-use crate::ledger::{LedgerEntry, LedgerPhase, LedgerResource};
+use crate::ledger::{LedgerEntry, LedgerPhase, LedgerResource, SnapshotReason};
 
 /// The fields of a VolumeSnapshot or a VolumeSnapshotContent. Their definitions may not validate anything.
 #[derive(Default, Deserialize)]
@@ -352,8 +352,13 @@ impl VolumeController {
             (None, Some(volume)) if view.handle().is_empty() => {
                 let SnapshotReference { namespace, name, .. } = &view.spec.volume_snapshot_ref;
                 let snapshot = api_machinery::truncate_text(&format!("{namespace}/{name}"), 320).into_owned();
-                let resource =
-                    LedgerResource::Snapshot { snapshot, size_bytes: fields_of(&volume).size_bytes, retain };
+                let origin = Some(Box::new(self.origin_of(&volume, SnapshotReason::Requested).await?));
+                let resource = LedgerResource::Snapshot {
+                    snapshot,
+                    size_bytes: fields_of(&volume).size_bytes,
+                    retain,
+                    origin,
+                };
                 let provider = volume.provider;
                 let created_at = self.context.now();
                 LedgerEntry { token, provider, resource, phase: LedgerPhase::Intended, created_at }
@@ -367,11 +372,9 @@ impl VolumeController {
         }
 
         let resource = self.create_resource(&entry, DesiredResource::Snapshot { volume_id, retain }).await?;
-        if entry.id().is_none() {
-            self.context.put(entry.as_created(&resource.id, self.context.now())).await?;
-        }
-
         let is_ready = resource.state == ResourceState::Ready;
+        let progress = self.record_snapshot(&entry, &resource.id, is_ready).await?;
+
         let status = json!({
             "snapshotHandle": resource.id, "readyToUse": is_ready, "error": null,
             "creationTime": entry.created_at.as_second().saturating_mul(1_000_000_000),
@@ -380,7 +383,7 @@ impl VolumeController {
         if changes_status(content, &status) {
             self.patch(&CONTENTS, content, json!({"status": status})).await?;
         }
-        Ok(if is_ready { JobProgress::Done } else { JobProgress::Waiting })
+        Ok(progress)
     }
 
     /// Returns the entry of the snapshot that a claim names as its data source.

@@ -44,6 +44,33 @@ async fn an_invalid_annotation_is_a_condition_and_targets_stay_current() {
 }
 
 #[tokio::test]
+async fn a_confined_cluster_has_only_internal_load_balancers_until_that_is_lifted() {
+    for (annotation, value) in [
+        ("scheme", "internet-facing"),
+        ("eip-allocations", "eipalloc-1"),
+        ("private-ipv4-addresses", "10.0.0.7"),
+    ] {
+        let cluster = TestCluster::new();
+        cluster.desired.send_modify(|desired| desired.internal_load_balancers = true);
+        cluster.service("web", "LoadBalancer");
+        annotate(&cluster, annotation, value);
+        annotate(&cluster, "proxy-protocol", "*");
+        let options = || cluster.cloud.balancers().first().map(|(spec, ..)| spec.options.clone());
+        cluster.until("the annotations", |_| options().is_some_and(|options| options.proxy_protocol)).await;
+
+        let expected = cloud_interface::LoadBalancerOptions {
+            internal: Some(true),
+            proxy_protocol: true,
+            ..Default::default()
+        };
+        assert_eq!(options().as_ref(), Some(&expected), "{annotation}");
+
+        cluster.desired.send_modify(|desired| desired.internal_load_balancers = false);
+        cluster.until("the Service's own options", |_| options().as_ref() != Some(&expected)).await;
+    }
+}
+
+#[tokio::test]
 async fn a_restricted_cluster_uses_only_the_resources_assigned_to_it() {
     for (annotation, name) in [
         ("ssl-cert", "production"),

@@ -1,5 +1,8 @@
 //! Tests cloud volumes in simulated time. The tests write what the binder and the attach controller would.
 
+mod automatic;
+mod handover;
+
 use api_machinery::Gvr;
 use cloud_interface::fake::ProviderCall;
 use cloud_interface::{CloudError, MachineState};

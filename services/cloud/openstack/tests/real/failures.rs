@@ -7,7 +7,7 @@ use base_clock::{SystemClock, Timestamp};
 use base_ids::ClusterId;
 use cloud_interface::{
     ApplicationCredential, AssumedRole, CallScope, CloudAccess, CloudError, CredentialKind, DesiredResource,
-    MachineState, ResourceKind, ResourceSpec, ResourceState, in_scope,
+    MachineState, ResourceKind, ResourceSpec, ResourceState, VolumeSpec, in_scope,
 };
 use serde_json::{Value, json};
 
@@ -294,5 +294,38 @@ pub async fn stuck_resources(openstack: &OpenStack) -> Result<()> {
     let rename = json!({"volume": {"name": "repaired"}});
     provider.project.call("PUT", &path, rename).await?;
     assert_eq!(settle(cloud, &unreachable).await?.message, "");
+    provider.clean_up().await
+}
+
+/// The fake backend deletes every snapshot, so the proxy drops the deletions as Ceph does for a snapshot with clones.
+pub async fn busy_snapshots(openstack: &OpenStack) -> Result<()> {
+    let provider = openstack.provider(&openstack.config(), SystemClock::shared()).await?;
+    let cloud = &provider.cloud;
+    let source = ClusterId::generate();
+    let data = settle(cloud, &resource(source, "data", volume(1, None))).await?;
+    let of_volume = DesiredResource::Snapshot { volume_id: data.id, retain: false };
+    let snapshot = settle(cloud, &resource(source, "fork", of_volume)).await?;
+
+    let filled = DesiredResource::Volume(VolumeSpec {
+        zone: "zone-b".to_owned(),
+        snapshot_id: Some(snapshot.id.clone()),
+        snapshot_owner: Some(source),
+        ..VolumeSpec::default()
+    });
+    let fork = resource(ClusterId::generate(), "data", filled);
+    let copy = settle(cloud, &fork).await?;
+    assert_eq!(copy.zone, "zone-a", "the copy is in the zone of its snapshot");
+
+    let delete = async || cloud.delete_resource(source, ResourceKind::Snapshot, &snapshot.id).await;
+    openstack.admin.set_volume_status(&copy.id, "creating").await?;
+    until(async || Ok(cloud.ensure_resource(&fork).await?), |copy| copy.state == ResourceState::Pending)
+        .await?;
+    assert_fails(delete().await, "CloudUnreachable", "creating");
+    openstack.admin.set_volume_status(&copy.id, "available").await?;
+    settle(cloud, &fork).await?;
+
+    openstack.proxy.inject("DELETE ", InjectedFault::Respond(202, Value::Null), 2);
+    delete().await?;
+    assert_fails(delete().await, "CloudUnreachable", &format!("the volume {} was created from it", copy.id));
     provider.clean_up().await
 }

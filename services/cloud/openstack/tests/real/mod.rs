@@ -17,7 +17,7 @@ use cloud_interface::{
     ApplicationCredential, CallScope, CloudAccess, CloudError, InventoryItem, SharedCloud, in_scope, suite,
 };
 use dev_testkit::Scenarios;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::recorded;
@@ -62,6 +62,7 @@ async fn run_scenarios(openstack: &OpenStack) -> Result<()> {
     scenarios.run_async("quotas", failures::quotas(openstack)).await;
     scenarios.run_async("lost_messages", failures::lost_messages(openstack)).await;
     scenarios.run_async("stuck_resources", failures::stuck_resources(openstack)).await;
+    scenarios.run_async("busy_snapshots", failures::busy_snapshots(openstack)).await;
     scenarios.run_async("fleet", fleet::cluster_life_cycle(openstack)).await;
     scenarios.finish()
 }
@@ -168,6 +169,13 @@ async fn suite_passes(openstack: &OpenStack, is_own_project: bool) -> Result<()>
     let harness = support::harness(cloud.clone());
     suite::networks(&harness).await;
     suite::volumes(&harness).await;
+    suite::forked_volumes(&harness).await;
+    until_empty(used).await?;
+
+    let handed_over = format!("volumev3/volumes/{}", suite::handover(&harness).await);
+    let volume = used.get(&handed_over).await?["volume"].take();
+    assert_eq!((&volume["status"], &volume["metadata"]), (&json!("available"), &json!({})));
+    used.call("DELETE", &handed_over, Value::Null).await?;
     until_empty(used).await?;
 
     suite::machines(&harness).await;

@@ -1,4 +1,4 @@
-//! Receives image archives, stores them for their cluster, and removes those of purged clusters.
+//! Receives image archives, stores them for their cluster and its later forks, and removes those of purged clusters.
 //!
 //! A stored archive is named `SEQUENCE-NAMES.tar`. Machines import in name order, so the newest image gets a tag that
 //! several archives have. `NAMES` is a digest of the images' names, by which a new build finds the one that it replaces.
@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use anyhow::{Context, Result, bail, ensure};
+use base_clock::Timestamp;
 use base_files::ensure_private_dir;
 use base_ids::ClusterId;
 use base_net::tasks::TaskGroup;
@@ -27,8 +28,8 @@ use super::{LoadResponse, LoadedImages, archive, open_socket};
 const IMPORT_TIMEOUT: Duration = Duration::from_secs(600);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Interval between checks for purged clusters. Each makes one query for each cluster that has images.
-const CLEANUP_INTERVAL: Duration = Duration::from_secs(5);
+/// Longest time between checks for forks and purged clusters. Each makes two queries for each cluster that has images.
+const SYNC_INTERVAL: Duration = Duration::from_secs(5);
 
 /// More than a cluster's ID needs.
 const MAX_HEADER_BYTES: u64 = 128;
@@ -45,15 +46,15 @@ pub(crate) struct ImageServer {
 impl ImageServer {
     /// Serves until `tasks` is stopped. A failure is only logged, because the fleet must also start on a full disk.
     pub fn start(self, tasks: &TaskGroup) {
-        // Remove the temporary files of uploads that a crash has interrupted.
+        // Remove the temporary files of uploads and forks that a crash has interrupted.
         for path in list(&self.store()) {
             if path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b".tmp")) {
-                let _ = fs::remove_file(path);
+                let _ = fs::remove_file(&path).or_else(|_| fs::remove_dir_all(&path));
             }
         }
 
         let server = Arc::new(self);
-        tasks.spawn(server.clone().remove_purged());
+        tasks.spawn(server.clone().follow_clusters());
 
         // The previous run has left its socket.
         let _ = fs::remove_file(server.layout.image_socket());
@@ -160,27 +161,63 @@ impl ImageServer {
         Ok(imported)
     }
 
-    async fn remove_purged(self: Arc<Self>) {
+    /// Reacts to changes of clusters, so that a fork has its images before its first machine has booted.
+    async fn follow_clusters(self: Arc<Self>) {
+        let mut changes = self.manager.cluster_changes();
         loop {
             for dir in list(&self.store()) {
                 if let Some(cluster) = dir.file_name().and_then(|name| name.to_str()?.parse().ok())
-                    && matches!(self.manager.has_cluster(cluster).await, Ok(false))
-                    && let Err(error) = tokio::fs::remove_dir_all(&dir).await
+                    && let Err(error) = self.sync_cluster(cluster, &dir).await
                 {
-                    tracing::warn!(%cluster, error = %base_error::chain(&error), "failed to remove loaded images");
+                    tracing::warn!(%cluster, error = %base_error::chain(&*error), "failed to update loaded images");
                 }
             }
-            tokio::time::sleep(CLEANUP_INTERVAL).await;
+
+            // A busy fleet changes all the time.
+            tokio::time::sleep(POLL_INTERVAL).await;
+            let _ = tokio::time::timeout(SYNC_INTERVAL, changes.changed()).await;
         }
     }
+
+    /// Gives the archives in `dir` to the cluster's new forks, and removes them if the cluster is purged.
+    async fn sync_cluster(&self, cluster: ClusterId, dir: &Path) -> Result<()> {
+        for fork in self.manager.forks_of(cluster).await? {
+            let fork_dir = self.store().join(fork.id.to_string());
+            if !fork_dir.exists() {
+                link_archives(dir, &fork_dir, fork.created_at)?;
+            }
+        }
+
+        if !self.manager.has_cluster(cluster).await? {
+            tokio::fs::remove_dir_all(dir).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Creates `fork_dir` in one step, with hard links to the archives that were loaded before `forked_at`. An archive never
+/// changes, so either cluster can replace or remove its own link.
+fn link_archives(source_dir: &Path, fork_dir: &Path, forked_at: Timestamp) -> Result<()> {
+    let staging = tempfile::tempdir_in(fork_dir.parent().context("the fork's directory has no parent")?)?;
+    let limit = u128::try_from(forked_at.as_microsecond()).unwrap_or_default();
+    for archive in list(source_dir) {
+        if sequence_of(&archive).is_some_and(|sequence| sequence <= limit) {
+            fs::hard_link(&archive, staging.path().join(archive.file_name().unwrap_or_default()))?;
+        }
+    }
+    fs::rename(staging.path(), fork_dir)?;
+    Ok(base_files::sync_parent(fork_dir)?)
+}
+
+fn sequence_of(archive: &Path) -> Option<u128> {
+    archive.file_name()?.to_str()?.split('-').next()?.parse().ok()
 }
 
 /// Returns a number above those of `archives`. It follows the clock, because machines remember the result of a removed
 /// archive by its name.
 fn next_sequence(archives: &[PathBuf]) -> u128 {
-    let sequence = |path: &PathBuf| path.file_name()?.to_str()?.split('-').next()?.parse::<u128>().ok();
     let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_micros();
-    archives.iter().filter_map(sequence).fold(now, u128::max).saturating_add(1)
+    archives.iter().filter_map(|path| sequence_of(path)).fold(now, u128::max).saturating_add(1)
 }
 
 /// Returns the entries of a directory that may not exist.

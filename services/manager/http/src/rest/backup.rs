@@ -1,4 +1,4 @@
-//! Handlers for backups: restore points and forks. Restores and undeletes are in `restores`.
+//! Handlers for backups: restore points and verification. See also `restores` and `forks`.
 //!
 //! The manager only forwards requests and responses. Only cells see a backup's contents and its key.
 
@@ -6,26 +6,18 @@ use std::sync::Arc;
 
 use axum::Json;
 use axum::extract::{Path, State};
-use axum::http::{HeaderMap, StatusCode};
-use base_ids::ClusterId;
-use fleet_model::backup::{
-    BackupVerification, CreateFork, Fork, RequestedPoint, RestorePoint, RestorePoints, RestoreWindow,
-};
-use fleet_model::{Cluster, CreateCluster};
+use fleet_model::Cluster;
+use fleet_model::backup::{BackupVerification, RequestedPoint, RestorePoint, RestorePoints, RestoreWindow};
 use fleet_rpc::{BackupPoint, BackupWindow, ListRestorePointsRequest, VerifyRestorePointRequest};
 use manager_core::problem::ApiError;
-use manager_db::ForkOrigin;
-use manager_identity::cluster_access::ClusterNeed;
 use manager_lifecycle::driver::DriveError;
 use manager_lifecycle::restore::{to_restore_point, to_rpc_point};
-use manager_lifecycle::{LifecycleState, backup, isolation};
+use manager_lifecycle::{LifecycleState, backup};
 use manager_recovery::backup_verification;
 
-use super::access::{ClusterContext, OrganizationContext};
-use super::body::JsonBody;
+use super::ApiResult;
+use super::access::ClusterContext;
 use super::credentials::require_ready;
-use super::extract::NewId;
-use super::{ApiResult, clusters};
 
 #[utoipa::path(get, path = "/api/v1/organizations/{organization}/clusters/{cluster}/restore-points", operation_id = "list_restore_points",
     params(("organization" = String, Path), ("cluster" = String, Path)),
@@ -70,55 +62,6 @@ pub(super) async fn point(
     Ok(Json(to_restore_point(verify(&state, &ctx.cluster, point, false, backup::StandIn::IfLost).await?)))
 }
 
-#[utoipa::path(post, path = "/api/v1/organizations/{organization}/forks", operation_id = "fork_cluster",
-    request_body = CreateFork, params(("organization" = String, Path)),
-    responses((status = 201, description = "The new cluster is ready. If creation takes longer than 10 s, its state is `creating` and \
-     `operation` identifies the running operation.", body = Fork,
-            headers(("Roadstead-Operation" = String, description = "ID of the operation that creates the cluster"))),
-        (status = 409, description = "The name is already in use, the source is quarantined, or the backup does not contain this point or cannot be read.")))]
-pub(super) async fn fork(
-    state: State<Arc<LifecycleState>>,
-    ctx: OrganizationContext,
-    new_id: NewId,
-    JsonBody(request): JsonBody<CreateFork>,
-) -> ApiResult<(StatusCode, HeaderMap, Json<Fork>)> {
-    let source =
-        state.db.cluster(ctx.organization.id, &request.source).await?.ok_or(ApiError::NotFound("cluster"))?;
-    let source = ctx.clone().into_cluster(&state, source, ClusterNeed::Data).await?.cluster;
-    super::hibernation::check_not_hibernated_by_operator(&state, &ctx.caller, source.id).await?;
-    // The copy would cause the same fault in a shared cell.
-    isolation::check_not_quarantined(&source, "be forked")?;
-
-    // Verify first, so that an unreadable point does not leave a cluster behind.
-    let origin = match state.db.fork_origin(ClusterId::from_uuid(new_id.id)).await? {
-        Some(stored_origin) => stored_origin,
-        None => {
-            let by_operator = ctx.caller.is_operator();
-            let stand_in = backup::StandIn::IfLost;
-            let verified_point = verify(&state, &source, request.point, !by_operator, stand_in).await?;
-            let replace_lost_volumes = request.replace_lost_volumes;
-            ForkOrigin { source: source.id, state: verified_point, by_operator, replace_lost_volumes }
-        }
-    };
-
-    let provider = Some(source.provider).filter(|name| !name.is_empty());
-    let mut spec = source.spec;
-    // A copy is often made to outlast its source.
-    spec.settings.time_to_live_seconds = None;
-    let cluster = CreateCluster {
-        replicas: request.replicas,
-        provider,
-        isolation: source.isolation,
-        kubernetes_version: Some(source.kubernetes_version),
-        spec,
-        ..CreateCluster::named(request.name)
-    };
-
-    let (status, headers, Json(cluster)) =
-        clusters::create_from(state, ctx, new_id, cluster, Some(origin)).await?;
-    Ok((status, headers, Json(Fork { cluster, point: to_restore_point(origin.state) })))
-}
-
 #[utoipa::path(post, path = "/api/v1/fleet/verify-backups", operation_id = "verify_backups",
     description = "Restores the next sample of backups in memory, and those whose last verification failed. No \
      cluster is woken or changed. Waits up to 20 s for the results.",
@@ -128,7 +71,7 @@ pub(super) async fn verify_sample(state: State<Arc<LifecycleState>>) -> ApiResul
 }
 
 /// Verifies the state at `point`. With `must_fit`, rejects a state that exceeds a new cluster's quota.
-async fn verify(
+pub(super) async fn verify(
     state: &LifecycleState,
     cluster: &Cluster,
     point: RequestedPoint,

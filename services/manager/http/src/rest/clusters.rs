@@ -108,7 +108,7 @@ pub(super) async fn create_from(
     ctx: OrganizationContext,
     new_id: NewId,
     mut request: CreateCluster,
-    origin: Option<ForkOrigin>,
+    origin: Option<&ForkOrigin>,
 ) -> ApiResult<(StatusCode, HeaderMap, Json<Cluster>)> {
     // A developer administers the new cluster, and must not reach the resources of other clusters through it.
     if ctx.role < Role::Admin {

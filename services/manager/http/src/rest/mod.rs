@@ -35,6 +35,7 @@ mod filter;
 mod fleet;
 mod fleet_key;
 mod fleet_members;
+mod forks;
 mod hibernation;
 pub mod idempotency;
 mod incidents;
@@ -76,6 +77,7 @@ mod terraform_registry;
 mod tokens;
 mod upgrade;
 mod usage;
+mod volumes;
 mod webhooks;
 
 use std::convert::Infallible;

@@ -6,8 +6,11 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::{Query, State};
 use axum::http::Uri;
-use fleet_model::backup::{PreviewAction, RequestedPoint, RestorePreview, RestorePreviewQuery};
+use fleet_model::backup::{
+    PreviewAction, RequestedPoint, RestoreChoices, RestorePreview, RestorePreviewQuery,
+};
 use manager_core::problem::ApiError;
+use manager_lifecycle::cloud::volume_copies;
 use manager_lifecycle::{LifecycleState, backup, isolation};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -25,6 +28,8 @@ pub(super) struct RestoreParams {
     point: RequestedPoint,
     /// As in the restore.
     with_rbac: Option<bool>,
+    /// As in the restore.
+    with_volumes: Option<bool>,
     /// As in the restore.
     replace_lost_volumes: Option<bool>,
 }
@@ -52,6 +57,16 @@ pub(super) struct ForkParams {
     point: Option<RequestedPoint>,
     /// As in the fork.
     replace_lost_volumes: Option<bool>,
+    /// As in the fork.
+    with_volumes: Option<bool>,
+    /// As in the fork.
+    allow_outbound: Option<bool>,
+    /// As in the fork.
+    allow_public_load_balancers: Option<bool>,
+    /// As in the fork.
+    run_jobs: Option<bool>,
+    /// As in the fork.
+    share_volumes: Option<bool>,
 }
 
 #[utoipa::path(get, path = "/api/v1/organizations/{organization}/clusters/{cluster}/restore-preview", operation_id = "preview_restore",
@@ -64,10 +79,12 @@ pub(super) async fn restore(
     ctx: ClusterContext,
     uri: Uri,
 ) -> ApiResult<Json<RestorePreview>> {
-    let RestoreParams { point, with_rbac, replace_lost_volumes } = parse_query(&uri)?;
+    let RestoreParams { point, with_rbac, with_volumes, replace_lost_volumes } = parse_query(&uri)?;
     let point = backup::resolve_point(&state, &ctx.cluster, point).await?;
     let action = PreviewAction::Restore { point, with_rbac: with_rbac.unwrap_or_default() };
-    preview(&state, &ctx, action, replace_lost_volumes).await
+    let choices =
+        RestoreChoices { with_volumes: with_volumes.unwrap_or_default(), ..replacing(replace_lost_volumes) };
+    preview(&state, &ctx, action, choices).await
 }
 
 #[utoipa::path(get, path = "/api/v1/organizations/{organization}/clusters/{cluster}/undelete-preview", operation_id = "preview_undelete",
@@ -81,7 +98,13 @@ pub(super) async fn undelete(
     uri: Uri,
 ) -> ApiResult<Json<RestorePreview>> {
     let UndeleteParams { resource, namespace, name, replace_lost_volumes } = parse_query(&uri)?;
-    preview(&state, &ctx, PreviewAction::Undelete { resource, namespace, name }, replace_lost_volumes).await
+    preview(
+        &state,
+        &ctx,
+        PreviewAction::Undelete { resource, namespace, name },
+        replacing(replace_lost_volumes),
+    )
+    .await
 }
 
 #[utoipa::path(get, path = "/api/v1/organizations/{organization}/clusters/{cluster}/fork-preview", operation_id = "preview_fork",
@@ -94,13 +117,28 @@ pub(super) async fn fork(
     ctx: ClusterContext,
     uri: Uri,
 ) -> ApiResult<Json<RestorePreview>> {
-    let ForkParams { point, replace_lost_volumes } = parse_query(&uri)?;
+    let params: ForkParams = parse_query(&uri)?;
     super::hibernation::check_not_hibernated_by_operator(&state, &ctx.caller, ctx.cluster.id).await?;
     isolation::check_not_quarantined(&ctx.cluster, "be forked")?;
 
-    let point = backup::resolve_point(&state, &ctx.cluster, point.unwrap_or_default()).await?;
+    let point = backup::resolve_point(&state, &ctx.cluster, params.point.unwrap_or_default()).await?;
     let action = PreviewAction::Fork { point, may_raise_quota: ctx.caller.is_operator() };
-    preview(&state, &ctx, action, replace_lost_volumes).await
+    let choices = RestoreChoices {
+        replace_lost_volumes: params.replace_lost_volumes.unwrap_or_default(),
+        with_volumes: params.with_volumes.unwrap_or_default(),
+        run_jobs: params.run_jobs.unwrap_or_default(),
+        share_volumes: params.share_volumes.unwrap_or_default(),
+        allow_outbound: params.allow_outbound.unwrap_or_default(),
+        allow_public_load_balancers: params.allow_public_load_balancers.unwrap_or_default(),
+    };
+    preview(&state, &ctx, action, choices).await
+}
+
+fn replacing(replace_lost_volumes: Option<bool>) -> RestoreChoices {
+    RestoreChoices {
+        replace_lost_volumes: replace_lost_volumes.unwrap_or_default(),
+        ..RestoreChoices::default()
+    }
 }
 
 fn parse_query<T: DeserializeOwned>(uri: &Uri) -> ApiResult<T> {
@@ -113,10 +151,15 @@ async fn preview(
     state: &LifecycleState,
     ctx: &ClusterContext,
     action: PreviewAction,
-    replace_lost_volumes: Option<bool>,
+    choices: RestoreChoices,
 ) -> ApiResult<Json<RestorePreview>> {
     require_ready(&ctx.cluster)?;
-    let query =
-        RestorePreviewQuery { action, replace_lost_volumes: replace_lost_volumes.unwrap_or_default() };
-    Ok(Json(backup::preview(state, &ctx.cluster, &query).await?))
+    match action {
+        PreviewAction::Fork { .. } => super::forks::check_choices(state, choices)?,
+        _ => super::forks::check_supported(state, choices.with_volumes, "a restore with volumes")?,
+    }
+
+    let mut preview = backup::preview(state, &ctx.cluster, &RestorePreviewQuery { action, choices }).await?;
+    volume_copies::add_costs(state, ctx.organization.id, &mut preview).await?;
+    Ok(Json(preview))
 }

@@ -8,7 +8,7 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use base_ids::OperationId;
-use fleet_model::backup::{RestoreCluster, RestoreResult, Undelete};
+use fleet_model::backup::{RestoreChoices, RestoreCluster, RestoreResult, Undelete};
 use fleet_model::{Operation, OperationKind};
 use manager_core::CoreState;
 use manager_core::problem::ApiError;
@@ -33,16 +33,18 @@ const NOT_FOUND: ApiError = ApiError::NotFound("restore");
     responses((status = 200, description = "The restore has finished within 8 s.", body = RestoreResult,
             headers(("Roadstead-Operation" = String, description = "ID of the operation"))),
         (status = 202, description = "The restore is still running. Get its result from `restores/{operation}`.", body = Operation),
-        (status = 409, description = "The backup does not contain this point or cannot be read, or another operation is running.")))]
+        (status = 409, description = "The backup does not contain this point or cannot be read, a volume has no earlier snapshot, or another operation is running.")))]
 pub(super) async fn restore(
     state: State<Arc<LifecycleState>>,
     ctx: ClusterContext,
     new_id: NewId,
     JsonBody(request): JsonBody<RestoreCluster>,
 ) -> ApiResult<Response> {
-    let RestoreCluster { point, with_rbac, replace_lost_volumes } = request;
-    let point = backup::resolve_point(&state, &ctx.cluster, point).await?;
-    let workflow = RestoreWorkflow { point, with_rbac, replace_lost_volumes, ..RestoreWorkflow::default() };
+    let choices = request.choices();
+    super::forks::check_supported(&state, choices.with_volumes, "a restore with volumes")?;
+    let point = backup::resolve_point(&state, &ctx.cluster, request.point).await?;
+    let workflow =
+        RestoreWorkflow { point, with_rbac: request.with_rbac, choices, ..RestoreWorkflow::default() };
     start(&state, &ctx, new_id, &workflow).await
 }
 
@@ -58,9 +60,9 @@ pub(super) async fn undelete(
     new_id: NewId,
     JsonBody(request): JsonBody<Undelete>,
 ) -> ApiResult<Response> {
-    let replace_lost_volumes = request.replace_lost_volumes;
-    let workflow =
-        RestoreWorkflow { undelete: Some(request), replace_lost_volumes, ..RestoreWorkflow::default() };
+    let choices =
+        RestoreChoices { replace_lost_volumes: request.replace_lost_volumes, ..RestoreChoices::default() };
+    let workflow = RestoreWorkflow { undelete: Some(request), choices, ..RestoreWorkflow::default() };
     start(&state, &ctx, new_id, &workflow).await
 }
 

@@ -24,8 +24,9 @@ use manager_downloads::registry::{MODULE_ARCHIVE, MODULE_PATH, PROVIDER_PATH};
 use utoipa_axum::router::UtoipaMethodRouter;
 
 use super::{
-    backup, clusters, credentials, deleted_clusters, events, fleet, fleet_members, hibernation, operations,
-    organization_members, organizations, pools, proxy, replication, session, store, tokens, usage,
+    backup, clusters, credentials, deleted_clusters, events, fleet, fleet_members, forks, hibernation,
+    operations, organization_members, organizations, pools, proxy, replication, session, store, tokens,
+    usage,
 };
 use crate::ApiState;
 
@@ -259,7 +260,7 @@ pub(super) fn operations() -> Vec<OperationSpec> {
         operation!(ClusterAdmin, super::machines::boot_log),
         operation!(Cluster(Viewer), backup::points).for_support(),
         operation!(ClusterData, backup::point),
-        operation!(Organization(Developer), backup::fork).for_operators(NoGrant),
+        operation!(Organization(Developer), forks::fork).for_operators(NoGrant),
         operation!(Operator, backup::verify_sample),
         operation!(ClusterData, super::restore_previews::restore),
         operation!(ClusterData, super::restore_previews::undelete),
@@ -425,6 +426,9 @@ pub(super) fn operations() -> Vec<OperationSpec> {
         operation!(Organization(Admin), super::cloud::delete_account).for_operators(LastingAccess),
         operation!(Organization(Admin), super::cloud::check_account).for_operators(NoGrant),
         operation!(Cluster(Viewer), super::cloud::agent_update).for_support(),
+        operation!(ClusterData, super::volumes::list),
+        operation!(ClusterApi(Admin), super::volumes::hand_over).for_operators(LastingAccess),
+        operation!(Cluster(Role::Operator), super::volumes::approve_handover).for_operators(NoGrant),
         operation!(Organization(Admin), super::retained_volumes::list).for_operators(NoGrant),
         operation!(Organization(Admin), super::retained_volumes::get).for_operators(NoGrant),
         operation!(Organization(Admin), super::retained_volumes::delete).for_operators(NoGrant),

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use base_ids::{ClusterId, FleetId, FleetMemberId, OrgId, Slug};
 use cloud_interface::{CloudError, ClusterGrant, GrantDigests, GrantPartition, partition_of};
-use fleet_model::{CallScope, CloudAccess};
+use fleet_model::{CallScope, CloudAccess, VolumeCopy};
 use futures::future::join_all;
 use manager_core::changefeed::Topic;
 use manager_core::provider_rules::StoredAccess;
@@ -59,6 +59,9 @@ struct HostedCluster {
     accounts: BTreeMap<String, CloudAccess>,
     accounts_revision: u64,
     denied_providers: BTreeSet<String>,
+    /// The snapshots of its source from which a fork may create volumes.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    copies: Vec<VolumeCopy>,
 }
 
 /// Keeps secrets out of the digests, which every provider stores in clear text. A new secret has a new revision anyway.
@@ -99,6 +102,12 @@ impl Partition {
             },
             accounts_revision: hosted.accounts_revision,
             is_denied: hosted.denied_providers.contains(provider),
+            snapshots: hosted
+                .copies
+                .iter()
+                .filter(|copy| copy.provider == provider)
+                .filter_map(|copy| Some((copy.snapshot_id.clone()?, copy.source)))
+                .collect(),
         };
         let grants = self.clusters.iter().map(|(id, hosted)| (*id, to_grant(hosted))).collect();
         GrantPartition { index, digest: self.digest.clone(), grants }
@@ -238,6 +247,7 @@ async fn load(state: &LifecycleState, table: &mut GrantTable, ids: Vec<ClusterId
             accounts: stored.decrypt(state, organization).ok()?,
             accounts_revision: stored.revision(),
             denied_providers: denying.map(|rule| rule.name.clone()).collect(),
+            copies: row.copies.and_then(|json| serde_json::from_str(&json).ok()).unwrap_or_default(),
         })
     };
 
@@ -325,7 +335,32 @@ mod tests {
             accounts: [("aws".to_owned(), CloudAccess { role: Some(role), ..CloudAccess::default() })].into(),
             accounts_revision: 1,
             denied_providers: BTreeSet::new(),
+            copies: Vec::new(),
         }
+    }
+
+    #[test]
+    fn a_fork_is_granted_only_the_ready_snapshots_of_its_copies_at_their_provider() {
+        let source = ClusterId::generate();
+        let copy = |provider: &str, snapshot_id: Option<&str>| VolumeCopy {
+            source,
+            claim: "a/data".to_owned(),
+            volume_id: "vol-1".to_owned(),
+            provider: provider.to_owned(),
+            zone: "a".to_owned(),
+            size_bytes: 1,
+            is_block: false,
+            snapshot_token: None,
+            snapshot_id: snapshot_id.map(str::to_owned),
+            problem: None,
+        };
+        let copies = vec![copy("aws", Some("snap-1")), copy("aws", None), copy("other", Some("snap-2"))];
+        let fork = ClusterId::generate();
+        let clusters = [(fork, HostedCluster { copies, ..hosted() }), (source, hosted())].into();
+
+        let grants = Partition { digest: String::new(), clusters }.grants_for(0, "aws").grants;
+        assert_eq!(grants[&fork].snapshots, [("snap-1".to_owned(), source)].into());
+        assert!(grants[&source].snapshots.is_empty());
     }
 
     #[test]

@@ -2,20 +2,24 @@
 //!
 //! This file derives what cells need for their calls. `providers` reaches the providers, and `grants` tells them which
 //! cells host a cluster. `accounts` stores organizations' own accounts, and `access` decides who may use which
-//! provider. `pool_check` refuses pools that a provider cannot create. `docs/design/cloud.md` gives the reasons.
+//! provider. `pool_check` refuses pools that a provider cannot create. `volume_copies` gives a fork the data of its
+//! source. `docs/design/cloud.md` gives the reasons.
+//! `handover` lets a volume leave the fleet.
 //!
 //! Not here: node pools (`reports`), and the calls that create a cluster's resources (`cloud-controllers`).
 
 pub mod access;
 pub mod accounts;
 pub mod grants;
+pub mod handover;
 pub mod pool_check;
 mod providers;
+pub mod volume_copies;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use base_ids::OrgId;
+use base_ids::{ClusterId, OrgId};
 use base_net::limiter::KeyedLimiter;
 use cloud_interface::RemoteProvider;
 use fleet_model::billing::meters;
@@ -60,6 +64,7 @@ impl Default for CloudState {
 pub(crate) async fn directives(
     state: &LifecycleState,
     organization: OrgId,
+    cluster: ClusterId,
     pools: &[fleet_rpc::NodePool],
 ) -> Result<CloudDirectives, DbError> {
     let accounts = accounts::load(state, organization).await?;
@@ -68,6 +73,7 @@ pub(crate) async fn directives(
         own_accounts: own.map(|account| account.name.to_string()).collect(),
         accounts_revision: accounts.revision(),
         machine_prices: machine_prices(state, organization, pools).await?,
+        volume_copies: volume_copies::directives(state, cluster).await?,
     })
 }
 

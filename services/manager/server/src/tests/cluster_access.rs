@@ -153,9 +153,10 @@ async fn an_entry_limits_a_developer(harness: &Harness) {
         source: id,
         state: fleet_rpc::BackupPoint::default(),
         by_operator: false,
-        replace_lost_volumes: false,
+        choices: Default::default(),
+        copies: Vec::new(),
     };
-    for (name, origin, expected) in [("fork", Some(origin), 0), ("new", None, 2)] {
+    for (name, origin, expected) in [("fork", Some(&origin), 0), ("new", None, 2)] {
         let new = Cluster { id: ClusterId::generate(), name: name.parse().unwrap(), ..row.cluster.clone() };
         let operation = new_operation(state, red.id, OperationKind::ClusterCreate, &new);
         state.db.insert_cluster(red.id, &Default::default(), &new, &operation, origin).await.unwrap();

@@ -11,7 +11,12 @@ use super::cloud::{CloudFleet, WAIT};
 use super::recovery::Site;
 use super::{Harness, TestCredentials, TestResponse};
 
-scenarios!(a_dry_run_is_refused_like_its_change, a_time_to_live_is_announced, useless_access_is_pointed_out);
+scenarios!(
+    a_dry_run_is_refused_like_its_change,
+    a_shorter_retention_of_snapshots_is_announced,
+    a_time_to_live_is_announced,
+    useless_access_is_pointed_out
+);
 
 scenarios!(with_site: the_numbers_come_from_the_cell_and_names_need_access);
 
@@ -109,6 +114,25 @@ async fn a_dry_run_is_refused_like_its_change(harness: &Harness) {
     dry_run(harness, admin, json!({"change": "delete_node_pool", "node_pool": "w"})).await.expect_status(200);
     let allowed = read(format!("{DEMO}/permissions")).await["operations"].to_string();
     assert!(allowed.contains("delete_node_pool") && !allowed.contains("update_node_pool"), "{allowed}");
+}
+
+async fn a_shorter_retention_of_snapshots_is_announced(harness: &Harness) {
+    let red = harness.organization("red").await;
+    harness.cluster(red.id, "demo").await;
+    let admin = &harness.token(Some(red.id), Role::Admin, None, None).await;
+    let retention =
+        |seconds: u32| json!({"volume_snapshots": {"before_deletion": true, "retention_seconds": seconds}});
+    let examine = async |patch: Value| {
+        messages(harness, admin, json!({"change": "update_settings", "patch": patch})).await
+    };
+
+    assert_eq!(examine(retention(7200)).await, "");
+    harness.send(admin, "PATCH", &format!("{DEMO}/settings"), Some(retention(7200))).await.expect_status(202);
+    assert_eq!(examine(retention(86_400)).await, "");
+    assert_eq!(
+        examine(retention(3600)).await,
+        "! The automatic snapshots from before 2026-11-30 at 23:00 UTC will be deleted."
+    );
 }
 
 async fn a_time_to_live_is_announced(harness: &Harness) {

@@ -34,7 +34,7 @@ pub(super) struct FakeFleet {
 
 impl FakeFleet {
     /// Allows each organization one dedicated cell.
-    async fn start(database: DatabaseUrl, ca: Ca) -> FakeFleet {
+    pub(super) async fn start(database: DatabaseUrl, ca: Ca) -> FakeFleet {
         Box::pin(FakeFleet::start_with_limit(database, ca, 1)).await
     }
 
@@ -48,7 +48,7 @@ impl FakeFleet {
         FakeFleet { harness, operator, ca, tasks: TaskGroup::new() }
     }
 
-    async fn add_cell(&self, name: &str, dedicated: bool) -> (CellRegistration, FakeCell) {
+    pub(super) async fn add_cell(&self, name: &str, dedicated: bool) -> (CellRegistration, FakeCell) {
         self.add_cell_on("one", name, dedicated).await
     }
 

@@ -30,6 +30,7 @@ mod deletion;
 mod dry_runs;
 mod fleet_key;
 mod fleet_sso;
+mod forks;
 mod full_storage;
 mod health;
 mod https;

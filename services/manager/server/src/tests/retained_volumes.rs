@@ -3,8 +3,9 @@
 use base_ids::{ClusterId, OrgId};
 use cloud_interface::fake::ProviderCall;
 use cloud_interface::{CloudError, CloudProvider, DesiredResource, ResourceSpec, VolumeSpec};
-use fleet_model::Role;
 use fleet_model::billing::meters;
+use fleet_model::volumes::{FinishHandoverQuery, HANDED_OVER_KIND, VolumesQuery};
+use fleet_model::{ClusterQuery, Role};
 use fleet_rpc::{CloudReport, CloudResource, DrainClusterResponse, MachineReport, NodePoolReport};
 use manager_core::config::ManagerConfig;
 use manager_core::mail::{MailConfig, MailDestination};
@@ -23,6 +24,7 @@ scenarios!(
     a_retained_volume_stays_until_an_admin_deletes_it,
     the_operator_deletes_a_retained_volume_only_after_notice,
     the_sweep_never_deletes_the_retained_volume_of_an_organization,
+    a_handover_needs_an_admin_and_the_owner_of_the_account,
 );
 
 const RED: &str = "/api/v1/organizations/red";
@@ -375,5 +377,87 @@ async fn the_sweep_never_deletes_the_retained_volume_of_an_organization(site: &m
     }
     retained_volumes::forget_deleted(state, false).await.unwrap();
     assert_eq!(red.retained_ids().await, [unnamed]);
+    red.fleet.harness.stop().await;
+}
+
+async fn a_handover_needs_an_admin_and_the_owner_of_the_account(site: &mut Site) {
+    let red = Tenant::start(Harness::config(site.database())).await;
+    let CloudFleet { harness, cell, provider, .. } = &red.fleet;
+    let [first, second] = [red.create_volume("one").await, red.create_volume("two").await];
+    let report = |first_state: &str| {
+        let volumes = [(&first, first_state), (&second, "ready")].map(|(id, state)| {
+            json!({
+                "id": id, "kind": "volume", "provider": "aws", "state": state, "claim": "default/data",
+                "size_bytes": GIB, "zone": "", "retain": false, "created_at": harness.now(),
+            })
+        });
+        cell.set_query_response(VolumesQuery::NAME, json!(volumes).to_string());
+    };
+    let hand_over = |id: &str| format!("POST /clusters/demo/volumes/{id}/hand-over");
+    let approve = |id: &str| format!("POST /clusters/demo/volumes/{id}/approve-handover");
+    cell.set_query_response(FinishHandoverQuery::NAME, "null".to_owned());
+    report("ready");
+
+    // Neither an admin nor the operator can do it alone, and an approval is for one volume.
+    harness.member("red", "alice@red.example", "admin").await;
+    let refusal = red.send(&red.admin, &hand_over(&first), 409).await;
+    assert!(refusal.to_string().contains("approve-handover"), "{refusal}");
+    red.send(&red.admin, &approve(&first), 403).await;
+    red.send(&red.operator, &approve("unknown"), 404).await;
+    for _ in 0..2 {
+        red.send(&red.operator, &approve(&first), 204).await;
+    }
+    red.send(&red.operator, &hand_over(&first), 403).await;
+    red.send(&red.admin, &hand_over(&second), 409).await;
+    report("deleting");
+    red.send(&red.admin, &hand_over(&first), 409).await;
+    assert_eq!(provider.count(ProviderCall::HandOverVolume), 0);
+
+    // The cell hears of it only after the provider has confirmed it.
+    report("ready");
+    provider.fail(ProviderCall::HandOverVolume, CloudError::still_attached(&first));
+    red.send(&red.admin, &hand_over(&first), 409).await;
+    provider.lose_response(ProviderCall::HandOverVolume);
+    red.send(&red.admin, &hand_over(&first), 503).await;
+    assert_eq!(cell.take_query(FinishHandoverQuery::NAME), None);
+    for state in ["ready", "handed_over"] {
+        report(state);
+        red.send(&red.admin, &hand_over(&first), 204).await;
+        assert_eq!(cell.take_query(FinishHandoverQuery::NAME), Some(json!({"volume_id": first}).to_string()));
+        assert_eq!(provider.count(ProviderCall::HandOverVolume), 3, "{state}");
+    }
+
+    // An organization needs nobody's approval in its own account.
+    let blue = harness.organization("blue").await.id;
+    let admin = harness.token(Some(blue), Role::Admin, None, None).await;
+    let account = json!({"name": "aws", "role_arn": "arn:aws:iam::1:role/r"});
+    let send = async |path: &str, body| {
+        harness.send(&admin, "POST", &format!("/api/v1/organizations/blue{path}"), body).await
+    };
+    send("/cloud-accounts", Some(account)).await.expect_status(201);
+    let cluster = harness.cluster(blue, "demo").await;
+    drive(&harness.manager.state, cluster).await.unwrap();
+
+    // Its cell names a volume of another cluster, which the provider refuses.
+    let refusal = send(&format!("/clusters/demo/volumes/{second}/hand-over"), None).await.expect_status(409);
+    assert!(refusal.text("detail").contains("has no volume"), "{refusal:?}");
+    assert!(provider.last_scope().access.role.is_some_and(|role| role.belongs_to(blue)));
+    assert_eq!(provider.handed_over_volumes(), std::slice::from_ref(&first));
+
+    // A purge does not turn the volume into a retained one.
+    let line = CloudResource {
+        kind: HANDED_OVER_KIND.to_owned(),
+        id: first,
+        provider: "aws".to_owned(),
+        kept: true,
+        created_unix_ms: harness.now().as_millisecond(),
+        ..Default::default()
+    };
+    let response = DrainClusterResponse { resources: vec![line], ..Default::default() };
+    cell.set_drain_response(response.clone());
+    red.send(&red.admin, "DELETE /clusters/demo?purge=true", 202).await;
+    red.drain(response).await;
+    red.send(&red.admin, "GET /clusters/demo", 404).await;
+    assert!(red.retained_ids().await.is_empty());
     red.fleet.harness.stop().await;
 }

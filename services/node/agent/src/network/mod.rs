@@ -3,10 +3,12 @@
 //! `services` updates the proxy, `policies` updates the policy enforcer, and `nodes` maintains the routes to other
 //! nodes' pods. Rules and routes stay in place for running pods when the agent stops, until [`clean_up`] removes them.
 //! `settings` tells which components the cluster has replaced with its own. `firewall` deals with the machine's own
-//! rules, and `rejections` reports the objects that exceed a limit.
+//! rules, `confinement` keeps a fork's pods inside their cluster, and `rejections` reports the objects that exceed a
+//! limit.
 
 pub mod addresses;
 mod admin_policies;
+pub mod confinement;
 pub mod dual_stack;
 mod firewall;
 mod keys;
@@ -64,6 +66,15 @@ pub struct NetworkComponents {
     relay: RelayControl,
 }
 
+/// The kubelet that runs a node's pods.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum KubeletKind {
+    /// It waits for [`NetworkComponents::pod_address_hook`] before it starts a pod.
+    BuiltIn,
+    /// It runs next to the companion, and starts pods at any time.
+    Stock,
+}
+
 /// Starts all network components for the node at `address`, and the dataplane unless it is running.
 pub async fn start(
     config: &NodeConfig,
@@ -71,6 +82,7 @@ pub async fn start(
     settings: &NetworkSettings,
     address: IpAddr,
     resolvers: watch::Receiver<ResolvConf>,
+    kubelet: KubeletKind,
     tasks: &TaskGroup,
 ) -> Result<NetworkComponents, AgentError> {
     let underlay =
@@ -79,11 +91,13 @@ pub async fn start(
     let proxy = new_service_proxy(config);
     let relay = RelayControl::default();
     let followed = settings.clone();
+    let confined = settings.clone();
     let inputs = DataplaneInputs {
         binary: update::own_binary,
         release: update::release_version(),
         connector: connector.clone(),
         has_custom_pod_network: Box::new(move || followed.custom().pod_network),
+        blocks_outbound: Box::new(move || confined.custom().block_outbound),
         resolvers: Box::new(move || resolvers.borrow().servers.clone()),
         health_ports: proxy.health_ports(),
         relay: relay.clone(),
@@ -114,6 +128,7 @@ pub async fn start(
         network.proxy.rejected_services(),
     ));
     let nodes = nodes::start(&network, address, underlay, tasks);
+    tasks.spawn(confinement::run(network.clone(), kubelet, nodes.clone()));
     tasks.spawn(firewall::keep_open(network.clone(), api_listener, dns_listener, nodes));
     if !config.own_namespaces {
         tasks.spawn(firewall::keep_metadata_blocked());
@@ -155,6 +170,7 @@ pub async fn clean_up() -> Result<(), CommandError> {
         .and(Underlay::remove().await)
         .and(PolicyEnforcer::remove().await)
         .and(node_network::firewall::remove().await)
+        .and(node_network::confinement::remove().await)
         .and(node_dataplane::conntrack::remove_rules().await)
 }
 

@@ -14,13 +14,14 @@ use kube::{Api, ResourceExt};
 use node_client::watch::{ObjectEvent, run_watch};
 use node_network::Subnet;
 use node_network::cni::{self, CniConfig};
+use node_network::confinement::ClusterBoundary;
 use node_underlay::{NodeKeys, PeerNode, Peers, Underlay, UnderlayError};
 use serde_json::json;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 use tracing::warn;
 
-use super::{NetworkComponents, RETRY_DELAY, conf_dir, keys, remove_built_in};
+use super::{NetworkComponents, RETRY_DELAY, conf_dir, confinement, keys, remove_built_in};
 use crate::config::{AgentError, NodeConfig};
 
 /// `NetworkUnavailable` is not used because it blocks scheduling, and one broken node would then block all
@@ -36,7 +37,7 @@ const SYNC_INTERVAL: Duration = Duration::from_secs(30);
 /// Timeout of a ping, and the interval between probes while a reply is missing.
 const PING_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for writing the condition, so that a hung API server does not delay route updates.
-const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
+pub const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The Node data that the network needs. Heartbeats do not change it.
 #[derive(Clone, Default)]
@@ -46,6 +47,8 @@ pub struct NodesState {
     condition: Option<NodeCondition>,
     encryption_condition: Option<NodeCondition>,
     pub firewall_condition: Option<NodeCondition>,
+    /// True if this Node has the annotation of `confinement`. `None` until the Node has registered.
+    pub confines_pods: Option<bool>,
     /// This node as its peers see it.
     published: PeerNode,
     peers: Peers,
@@ -74,6 +77,16 @@ pub fn start(
 }
 
 impl NodesState {
+    /// Returns the addresses of the cluster's nodes and their pods, or `None` until the Nodes have been listed.
+    pub fn cluster_boundary(&self, config: &NodeConfig) -> Option<ClusterBoundary> {
+        let nodes = || self.peers.values().chain([&self.published]);
+        self.synced.then(|| ClusterBoundary {
+            pod_cidrs: nodes().flat_map(|node| node.pod_cidrs.iter().copied()).collect(),
+            node_addresses: nodes().flat_map(|node| node.addresses.iter().copied()).collect(),
+            ..confinement::without_nodes(config)
+        })
+    }
+
     /// Applies a watch event. Returns true if the network must be updated.
     fn apply_event(&mut self, event: ObjectEvent<'_, Node>, network: &NetworkComponents) -> bool {
         match event {
@@ -92,14 +105,17 @@ impl NodesState {
                 let previous = std::mem::replace(&mut self.published, peer_from_node(node));
                 // A Node that has registered again lacks its keys.
                 let has_lost_keys = previous.relay_key.is_some() && self.published.relay_key.is_none();
+                let is_annotated = node.annotations().contains_key(confinement::CONFINES_PODS);
+                let was_annotated = self.confines_pods.replace(is_annotated);
+                let has_changed = has_lost_keys || was_annotated != Some(is_annotated);
                 let pod_cidrs = self.published.pod_cidrs.clone();
                 if pod_cidrs.is_empty() {
-                    return has_lost_keys;
+                    return has_changed;
                 }
                 network.enforcer.update(|inputs| {
                     std::mem::replace(&mut inputs.pod_cidrs, pod_cidrs.clone()) != pod_cidrs
                 });
-                std::mem::replace(&mut self.pod_cidrs, pod_cidrs) != self.pod_cidrs || has_lost_keys
+                std::mem::replace(&mut self.pod_cidrs, pod_cidrs) != self.pod_cidrs || has_changed
             }
             ObjectEvent::Applied((_, name), node) => {
                 let peer = peer_from_node(node);

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base_net::tasks::TaskGroup;
-use futures::FutureExt;
 use k8s_openapi::api::core::v1::{ContainerPort, Namespace, Pod};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::{NetworkPolicy, NetworkPolicySpec};
@@ -18,7 +17,7 @@ use node_policy::PolicyEnforcer;
 use node_policy::model::{LocalPod, NodeLocalService, PodGroup, PodIdentity, PolicyInputs, WatchedObjects};
 
 use super::settings::NetworkSettings;
-use super::{NetworkComponents, admin_policies, rejections, remove_built_in};
+use super::{NetworkComponents, admin_policies, confinement, rejections, remove_built_in};
 
 /// Maximum time a new pod waits for its policies before the kubelet reports an error and retries.
 const POLICY_APPLY_TIMEOUT: Duration = Duration::from_secs(20);
@@ -82,18 +81,23 @@ async fn enforce_unless_replaced(enforcer: &PolicyEnforcer, settings: &NetworkSe
 impl NetworkComponents {
     /// Returns the hook that the kubelet awaits between creating a pod's sandbox and starting its first
     /// container.
-    pub fn pod_address_hook(&self) -> Option<PodAddressHook> {
-        let enforcer = self.config.network.policies.then(|| self.enforcer.clone())?;
+    pub fn pod_address_hook(&self) -> PodAddressHook {
+        let enforcer = self.config.network.policies.then(|| self.enforcer.clone());
         let settings = self.settings.clone();
-        Some(Arc::new(move |pod: &Pod, addresses| {
-            if settings.custom().pod_network {
-                return std::future::ready(Ok(())).boxed();
-            }
-            let reason =
-                "NetworkPolicies are not enforced yet: the node cannot read them, or nft rejects them";
-            let protected = tokio::time::timeout(POLICY_APPLY_TIMEOUT, enforcer.protect(pod, addresses));
-            protected.map(|result| result.map_err(|_| reason.to_owned())).boxed()
-        }))
+        Arc::new(move |pod: &Pod, addresses| {
+            let settings = settings.clone();
+            let enforcer = enforcer.as_ref().filter(|_| !settings.custom().pod_network);
+            let protected = enforcer.map(|enforcer| enforcer.protect(pod, addresses));
+            Box::pin(async move {
+                if let Some(protected) = protected {
+                    let reason = "NetworkPolicies are not enforced yet: the node cannot read them, or nft rejects them";
+                    tokio::time::timeout(POLICY_APPLY_TIMEOUT, protected)
+                        .await
+                        .map_err(|_| reason.to_owned())?;
+                }
+                confinement::wait_for_rules(&settings).await
+            })
+        })
     }
 }
 

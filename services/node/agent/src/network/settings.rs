@@ -33,6 +33,8 @@ pub struct CustomComponents {
     pub dns: bool,
     /// True if the built-in pod network uses WireGuard instead of its usual transports.
     pub wireguard: bool,
+    /// True if pods may open no connections outside the cluster.
+    pub block_outbound: bool,
 }
 
 impl CustomComponents {
@@ -48,6 +50,7 @@ impl CustomComponents {
                 .as_ref()
                 .and_then(|data| data.get("nodeEncryption"))
                 .is_some_and(|value| value == "wireguard"),
+            block_outbound: is_set("blockOutbound"),
         }
     }
 }
@@ -56,6 +59,8 @@ impl CustomComponents {
 #[derive(Clone)]
 pub struct NetworkSettings {
     custom: watch::Sender<CustomComponents>,
+    /// False while `custom` is only a guess, because neither the cache nor the API has provided it.
+    is_known: watch::Sender<bool>,
     cache_file: PathBuf,
 }
 
@@ -71,7 +76,11 @@ impl NetworkSettings {
         let cache_file = config.data_dir.join(CACHE_FILE);
         let cached: Option<CustomComponents> =
             std::fs::read(&cache_file).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
-        let settings = NetworkSettings { custom: watch::Sender::new(cached.unwrap_or_default()), cache_file };
+        let settings = NetworkSettings {
+            custom: watch::Sender::new(cached.unwrap_or_default()),
+            is_known: watch::Sender::new(cached.is_some()),
+            cache_file,
+        };
 
         if cached.is_none() {
             let api = Api::<ConfigMap>::namespaced(clients.as_proxy.clone(), "kube-system");
@@ -87,12 +96,18 @@ impl NetworkSettings {
             Some(format!("metadata.name={CONFIG_MAP}")),
             move |event| {
                 // A deleted ConfigMap is recreated in a moment, and must not switch the network in the meantime.
-                if let ObjectEvent::Applied(_, map) = event {
-                    follower.apply(map);
+                match event {
+                    ObjectEvent::Applied(_, map) => follower.apply(map),
+                    _ => _ = follower.is_known.send_replace(true),
                 }
             },
         ));
         Ok(settings)
+    }
+
+    #[cfg(test)]
+    pub(super) fn unknown(cache_file: PathBuf) -> NetworkSettings {
+        NetworkSettings { custom: watch::Sender::default(), is_known: watch::Sender::new(false), cache_file }
     }
 
     pub fn custom(&self) -> CustomComponents {
@@ -105,9 +120,15 @@ impl NetworkSettings {
         let _ = self.custom.subscribe().wait_for(condition).await;
     }
 
-    fn apply(&self, map: &ConfigMap) {
+    /// Waits until the settings have been read from the cache or the API.
+    pub async fn wait_until_known(&self) {
+        let _ = self.is_known.subscribe().wait_for(|is_known| *is_known).await;
+    }
+
+    pub(super) fn apply(&self, map: &ConfigMap) {
         let custom = CustomComponents::from_config_map(map);
         let changed = self.custom.send_if_modified(|current| std::mem::replace(current, custom) != custom);
+        self.is_known.send_replace(true);
         if changed {
             info!(?custom, "the cluster's network components have changed");
         }

@@ -15,6 +15,7 @@ use serde_json::{Value, json};
 use tracing::warn;
 
 use super::{LABEL, NOTICE, SimulatedNode, api, create_if_missing};
+use crate::network::confinement::CONFINES_PODS;
 
 /// These are the kubelet's defaults.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
@@ -34,8 +35,11 @@ impl SimulatedNode {
         labels["kubernetes.io/arch"] = json!(architecture());
 
         let pinned_version = json!(self.config.machine)["kubernetesVersion"].as_str().map(str::to_owned);
-        let annotations =
-            json!({"roadstead.dev/follows-cluster-version": pinned_version.is_none().to_string()});
+        let annotations = json!({
+            "roadstead.dev/follows-cluster-version": pinned_version.is_none().to_string(),
+            // A simulated pod opens no connections.
+            CONFINES_PODS: "true",
+        });
         let node = json!({
             "apiVersion": "v1",
             "kind": "Node",

@@ -78,6 +78,26 @@ async fn check_burst(lookups: u32, names: u32, uses_tcp: bool) {
 }
 
 #[tokio::test]
+async fn a_confined_server_forwards_nothing() {
+    let (upstream, received) = slow_upstream(Duration::ZERO, 0).await;
+    let (dns, server) = start(vec![upstream]).await;
+    add_test_records(&dns);
+    dns.configure(
+        settings(json!({ "stubDomains": json!({ "corp.test": [upstream] }).to_string() })).unwrap(),
+    );
+    let look_up = async |name: &str| summarize(&over_udp(server, &query(name, RecordType::A)).await);
+
+    dns.set_confined(true);
+    assert_eq!(look_up("example.").await, "NXDOMAIN");
+    assert_eq!(look_up("db.corp.test.").await, "NXDOMAIN");
+    assert!(look_up("web.shop.svc.cluster.local.").await.starts_with("NOERROR"));
+    assert_eq!(received.load(Ordering::Relaxed), 0);
+
+    dns.set_confined(false);
+    assert_eq!(look_up("example.").await, ANSWER);
+}
+
+#[tokio::test]
 async fn a_lost_packet_is_sent_once_more() {
     assert_eq!(look_up_with_loss(1).await, (ANSWER.to_owned(), 2));
 }

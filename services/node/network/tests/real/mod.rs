@@ -1,5 +1,6 @@
 //! Tests against the real kernel.
 
+mod confinement;
 mod firewall;
 mod isolation;
 

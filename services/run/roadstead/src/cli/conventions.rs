@@ -44,6 +44,7 @@ const MAY_USE_THE_DEFAULT: &[&str] = &[
     "cluster update",
     "cluster upgrade",
     "cluster usage",
+    "cluster volume list",
     "cluster wake",
     "history diff",
     "history list",

@@ -33,6 +33,8 @@ pub struct AdmissionSettings {
     pub pod_node_selector: bool,
     pub pod_toleration_restriction: bool,
     pub owner_references_permission_enforcement: bool,
+    /// Turns on PodConfinement.
+    pub require_confined_pods: bool,
     /// The limits of EventRateLimit, which is off if there are none.
     pub event_limits: Vec<EventRateLimiter>,
     /// The values of the `pod-security.kubernetes.io` labels that a namespace does not have, by their full keys.

@@ -16,6 +16,7 @@ fn cluster(is_on: bool) -> FakeCluster {
         pod_node_selector: is_on,
         pod_toleration_restriction: is_on,
         owner_references_permission_enforcement: is_on,
+        require_confined_pods: false,
         event_limits: is_on.then(|| EventRateLimiter::new(EventScope::Namespace, 1, 1)).into_iter().collect(),
         pod_security_labels: [("pod-security.kubernetes.io/enforce".to_owned(), "baseline".to_owned())]
             .into(),

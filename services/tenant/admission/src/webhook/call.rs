@@ -140,6 +140,7 @@ pub(crate) async fn call(
     }
     let result =
         review::parse_decision(version, &uid, &hook.name, mutating, response.body()).map_err(unusable)?;
+    hook.startup.record_response();
 
     for (key, value) in result.annotations {
         attributes.annotations.add(format!("{}/{key}", hook.name), value);

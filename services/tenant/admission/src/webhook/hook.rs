@@ -8,6 +8,7 @@ use serde_json::Value;
 use tenant_outbound::{Destination, DestinationError};
 
 use super::breaker::CircuitBreaker;
+use super::startup::{self, ServerStartup};
 use crate::conditions::MatchConditions;
 use crate::expression::PolicyVariables;
 use crate::matching::RequestMatcher;
@@ -36,6 +37,7 @@ pub(crate) struct ParsedWebhook {
     /// `reinvocationPolicy: IfNeeded`.
     pub(crate) reinvoke_if_needed: bool,
     pub(crate) breaker: CircuitBreaker,
+    pub(crate) startup: ServerStartup,
 }
 
 /// Parses all webhooks of one configuration, in order.
@@ -43,6 +45,7 @@ pub(crate) fn parse_all(configuration: &Object) -> Vec<ParsedWebhook> {
     let mut name_counts: HashMap<String, usize> = HashMap::new();
     let hooks = configuration.field("webhooks").unwrap_or_default();
     let hooks = hooks.as_array().map_or(&[][..], Vec::as_slice);
+    let awaits_server = startup::is_annotated(configuration);
 
     let parse = |hook: &Value| {
         let text = |name: &str| hook.get(name).and_then(Value::as_str).unwrap_or_default();
@@ -75,6 +78,7 @@ pub(crate) fn parse_all(configuration: &Object) -> Vec<ParsedWebhook> {
             version: versions.into_iter().find_map(supported),
             reinvoke_if_needed: text("reinvocationPolicy") == "IfNeeded",
             breaker: CircuitBreaker::default(),
+            startup: ServerStartup::new(awaits_server),
         }
     };
     hooks.iter().map(parse).collect()

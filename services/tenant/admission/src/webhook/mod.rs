@@ -3,7 +3,8 @@
 //! Mutating webhooks are called sequentially in name order, each with the previous one's result. Validating
 //! webhooks are called concurrently. `review` builds requests and interprets responses, `call` makes the HTTP
 //! call, and [`crate::matching`] selects the webhooks for a request. The circuit `breaker` keeps an
-//! unresponsive webhook from blocking many requests.
+//! unresponsive webhook from blocking many requests, and `startup` keeps a fork's webhooks from blocking their own
+//! servers.
 //!
 //! Upstream: `apiserver/pkg/admission/plugin/webhook/{generic,mutating,validating}`.
 
@@ -13,6 +14,7 @@ mod hook;
 mod metrics;
 mod problems;
 mod review;
+mod startup;
 #[cfg(test)]
 mod tests;
 
@@ -37,11 +39,13 @@ use crate::yield_timer::YieldTimer;
 use call::{WebhookError, call};
 use hook::{ParsedWebhook, parse_all};
 use metrics::CallInfo;
+use startup::StartupExemption;
 
 pub use call::{call_with_span, client_error_message};
 pub use metrics::WebhookMetrics;
 pub use problems::{BadWebhookCall, WebhookSource};
 pub(crate) use review::user_info;
+pub use startup::AWAITS_SERVER_ANNOTATION;
 
 const MUTATING: Gvr = Gvr::new("admissionregistration.k8s.io", "v1", "mutatingwebhookconfigurations");
 const VALIDATING: Gvr = Gvr::new("admissionregistration.k8s.io", "v1", "validatingwebhookconfigurations");
@@ -165,6 +169,7 @@ impl AdmissionPlugin for MutatingAdmissionWebhook {
         let hooks = configurations.iter().flat_map(|configuration| configuration.iter());
         let mut yield_timer = YieldTimer::new();
         let mut versioned = VersionedObjects::new();
+        let exemption = StartupExemption::default();
 
         for (index, hook) in hooks.enumerate() {
             yield_timer.yield_if_due().await;
@@ -221,8 +226,10 @@ impl AdmissionPlugin for MutatingAdmissionWebhook {
 
             match failure {
                 None => {}
-                Some(WebhookError::CallFailed { message: error, .. }) if hook.fails_open => {
-                    tracing::info!(webhook = %hook.name, error, "failed to call mutating webhook; ignoring it because failurePolicy is Ignore");
+                Some(WebhookError::CallFailed { message: error, .. })
+                    if hook.fails_open || exemption.applies(hook, attributes, object.as_deref()).await =>
+                {
+                    tracing::info!(webhook = %hook.name, error, "failed to call mutating webhook; ignoring it");
                     attributes.annotations.add(
                         format!("failed-open.{MUTATION_ANNOTATION_PREFIX}{position}"),
                         hook.name.as_str(),
@@ -323,6 +330,7 @@ impl AdmissionPlugin for ValidatingAdmissionWebhook {
             pending.extend(prepare_invocation(hook, attributes, object, old, &mut versioned).await?);
         }
 
+        let exemption = &StartupExemption::default();
         for (batch_index, batch) in pending.chunks(MAX_CONCURRENT_CALLS).enumerate() {
             let calls = batch.iter().zip(batch_index * MAX_CONCURRENT_CALLS..).map(|(pending, index)| async move {
                 let WebhookInvocation { hook, matched, object, old } = pending;
@@ -335,8 +343,10 @@ impl AdmissionPlugin for ValidatingAdmissionWebhook {
 
                 match result {
                     Ok(_) => None,
-                    Err(WebhookError::CallFailed { message: error, .. }) if hook.fails_open => {
-                        tracing::info!(webhook = %hook.name, error, "failed to call validating webhook; ignoring it because failurePolicy is Ignore");
+                    Err(WebhookError::CallFailed { message: error, .. })
+                        if hook.fails_open || exemption.applies(hook, attributes, object).await =>
+                    {
+                        tracing::info!(webhook = %hook.name, error, "failed to call validating webhook; ignoring it");
                         let key = format!("{VALIDATION_FAILED_OPEN}round_0_index_{index}");
                         attributes.annotations.add(key, hook.name.as_str());
                         None

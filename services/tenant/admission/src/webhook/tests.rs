@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use api_machinery::Document;
+use api_machinery::{Document, Status};
 use base64::Engine;
 use bytes::Bytes;
 use http::{Request, Response};
@@ -12,10 +12,10 @@ use serde_json::{Value, json};
 use tenant_outbound::testing::{FakeServiceDirectory, TlsServer};
 use tenant_outbound::{ClusterOutbound, EgressConfig, EgressDialer};
 
-use super::{MutatingAdmissionWebhook, ValidatingAdmissionWebhook, WebhookMetrics};
+use super::{AWAITS_SERVER_ANNOTATION, MutatingAdmissionWebhook, ValidatingAdmissionWebhook, WebhookMetrics};
 use crate::attributes::AdmissionOperation;
 use crate::chain::{AdmissionChain, AdmissionPlugin};
-use crate::testing::{FakeCluster, request};
+use crate::testing::{FakeCluster, assert_outcome, request};
 
 fn base64(bytes: impl AsRef<[u8]>) -> String {
     base64::engine::general_purpose::STANDARD.encode(bytes)
@@ -547,4 +547,81 @@ async fn webhook_can_replace_a_field_that_go_writes_as_null() {
     plugin.admit(&request.attributes(), Some(&mut role), None).await.unwrap();
     assert_eq!(role.get("rules"), Some(&json!([{"verbs": ["get"]}])));
     assert_eq!(hooks.received.lock()[0].pointer("/request/object/rules"), Some(&Value::Null));
+}
+
+/// Runs both phases for a new object of `resource` in `namespace`, with the label `app`.
+async fn create(
+    chain: &AdmissionChain,
+    cluster: &FakeCluster,
+    resource: &str,
+    namespace: &str,
+    app: &str,
+) -> Result<(), Status> {
+    let request = request(cluster, AdmissionOperation::Create, resource, "", namespace, "x");
+    let metadata = json!({"name": "x", "namespace": namespace, "labels": {"app": app}});
+    let mut object = Document::from_value(json!({"metadata": metadata})).unwrap();
+    chain.admit(&request.attributes(), Some(&mut object), None).await?;
+    chain.validate(&request.attributes(), Some(&object), None).await.map(drop)
+}
+
+/// Returns a cluster with the Service `ns/web` for the pods `app=hook`, and a configuration that calls it.
+fn cluster_with_server(configurations: &str, hook: Value, awaits_server: bool) -> FakeCluster {
+    let mut cluster = FakeCluster::default();
+    let service =
+        json!({"metadata": {"name": "web", "namespace": "ns"}, "spec": {"selector": {"app": "hook"}}});
+    cluster.put("v1/services", service);
+
+    let metadata = json!({"name": "c", "annotations": {AWAITS_SERVER_ANNOTATION: awaits_server.to_string()}});
+    cluster.put(configurations, json!({"metadata": metadata, "webhooks": [hook]}));
+    cluster
+}
+
+fn webhook_chain(outbound: &Arc<ClusterOutbound>) -> AdmissionChain {
+    AdmissionChain::new(vec![
+        Arc::new(MutatingAdmissionWebhook::new(outbound.clone(), WebhookMetrics::default())),
+        Arc::new(ValidatingAdmissionWebhook::new(outbound.clone(), WebhookMetrics::default())),
+    ])
+}
+
+#[tokio::test]
+async fn a_forks_webhook_lets_only_nodes_and_servers_start_without_it() {
+    const FAILED: &str = "no endpoints available";
+    let server = TestWebhookServer::start().await;
+    let hook = server.hook(
+        "a.example.com",
+        "",
+        json!({"clientConfig": {"service": {"namespace": "ns", "name": "web"}}}),
+    );
+
+    for configurations in [MUTATING, VALIDATING] {
+        for (awaits_server, resource, namespace, app, expected) in [
+            (true, "v1/nodes", "", "", ""),
+            (true, "v1/pods", "kube-system", "dns", ""),
+            (true, "v1/pods", "ns", "hook", ""),
+            (true, "v1/secrets", "ns", "", ""),
+            (true, "v1/pods", "ns", "shop", FAILED),
+            (true, "v1/pods", "other", "hook", FAILED),
+            (true, "v1/secrets", "other", "", FAILED),
+            (false, "v1/nodes", "", "", FAILED),
+            (false, "v1/pods", "ns", "hook", FAILED),
+        ] {
+            let cluster = cluster_with_server(configurations, hook.clone(), awaits_server);
+            let outcome = create(&webhook_chain(&server.outbound), &cluster, resource, namespace, app).await;
+            assert_outcome(outcome, expected, &format!("{awaits_server} {resource} {namespace} {app}"));
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_forks_webhook_fails_closed_once_it_has_responded() {
+    let server = TestWebhookServer::start().await;
+    let cluster = cluster_with_server(VALIDATING, server.hook("a.example.com", "/deny", json!({})), true);
+    let chain = webhook_chain(&server.outbound);
+
+    for (is_reachable, expected) in
+        [(false, ""), (true, "not on a Friday"), (false, "failed calling webhook")]
+    {
+        server.outbound.set_confined(!is_reachable);
+        assert_outcome(create(&chain, &cluster, "v1/nodes", "", "").await, expected, expected);
+    }
 }

@@ -236,7 +236,7 @@ impl<'a> AddonClient<'a> {
 
     /// Returns the objects of all manifests, in the order in which they are applied.
     async fn load(&self) -> Result<Vec<(ObjectReference, Value)>, String> {
-        let outbound = &**self.plane.outbound();
+        let outbound = self.plane.download_client();
         let ca_pem = self.addon.ca_pem.as_deref();
         let mut all = Vec::new();
         let mut total_bytes = 0;
@@ -244,7 +244,7 @@ impl<'a> AddonClient<'a> {
         for manifest in &self.addon.manifests {
             let url = manifest.url.as_str();
             let content = tenant_outbound::download_pinned(
-                outbound,
+                &*outbound,
                 url,
                 &manifest.sha256,
                 ca_pem,

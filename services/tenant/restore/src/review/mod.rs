@@ -3,10 +3,16 @@
 //! Each module handles one subject. It repairs the desired state where that cannot lose data, and adds a warning for
 //! each difference that the user would otherwise not expect. A preview is the same plan without its writes.
 
+mod confinement;
+#[cfg(test)]
+mod confinement_tests;
 mod credentials;
 mod deletions;
 mod safeguards;
 mod services;
+mod snapshots;
+#[cfg(test)]
+mod snapshots_tests;
 #[cfg(test)]
 mod tests;
 mod volumes;
@@ -20,6 +26,7 @@ use base_fair_cpu::pace;
 use jiff::Timestamp;
 use store_mvcc::{EntryMap, StoreKey, StoredEntry};
 
+pub use self::snapshots::{PlannedSnapshot, PlannedVolume, choose_earlier_snapshots};
 use crate::warnings::WarningSet;
 use crate::{RestoreOptions, RestorePlan, entries_of, entry_from, parse_document};
 
@@ -48,7 +55,8 @@ pub(crate) struct Review<'a> {
 impl Review<'_> {
     /// Runs all checks, and returns the plan that `difference` makes from the repaired state.
     pub(crate) fn into_plan(mut self, difference: impl FnOnce(&EntryMap) -> RestorePlan) -> RestorePlan {
-        self.check_volumes();
+        self.confine_fork();
+        let new_volumes = self.check_volumes();
         self.check_snapshots();
         self.check_credentials();
         self.check_services();
@@ -57,12 +65,13 @@ impl Review<'_> {
         self.check_safeguards();
 
         let mut plan = difference(&self.desired);
-        plan.keep_together(&self.bindings());
+        plan.keep_together(&[self.bindings(), new_volumes.inseparable].concat());
 
         let replaces = self.options.replace_lost_volumes;
         RestorePlan {
             lost_volumes: if replaces { 0 } else { self.warnings.lost_volumes() },
             warnings: self.warnings.into_warnings(replaces),
+            volumes: new_volumes.planned,
             ..plan
         }
     }

@@ -9,7 +9,7 @@ use store_mvcc::StoreKey;
 
 use super::{PlanKind, Review, copy_field, document_at, documents, str_at};
 use crate::warnings::WarningReason;
-use crate::{entries_of, join_names, rules};
+use crate::{entries_of, join_names};
 
 const SERVICES: &str = "services";
 const INGRESS: &str = "status.loadBalancer.ingress";
@@ -63,18 +63,13 @@ impl Review<'_> {
     }
 
     fn report_addresses_of_fork(&mut self) {
+        let reason = match self.options.allow_public_load_balancers {
+            true => WarningReason::SecondLoadBalancer,
+            false => WarningReason::InternalLoadBalancer,
+        };
         for (key, service) in documents(&self.written(SERVICES)) {
             if has_balancer(&service) {
-                self.warnings.add(WarningReason::SecondLoadBalancer, key);
-            }
-        }
-
-        for collection in ["apiservices", "mutatingwebhookconfigurations", "validatingwebhookconfigurations"]
-        {
-            for entry in
-                entries_of(self.past, collection).filter(|entry| rules::entry_for_fork(entry).is_none())
-            {
-                self.warnings.add(WarningReason::WebhookNotForked, &entry.key);
+                self.warnings.add(reason, key);
             }
         }
     }

@@ -8,9 +8,9 @@ use crate::tests::{applied, cluster, describe, key, owned_by, service, uid};
 use crate::{finish_undelete, fork, new_entry, restore, undelete};
 
 /// 02:30 on the first day.
-const NOW: Timestamp = Timestamp::constant(9000, 0);
-const CLAIM: &str = "persistentvolumeclaims a/data";
-const VOLUME: &str = "persistentvolumes v";
+pub(super) const NOW: Timestamp = Timestamp::constant(9000, 0);
+pub(super) const CLAIM: &str = "persistentvolumeclaims a/data";
+pub(super) const VOLUME: &str = "persistentvolumes v";
 
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Action {
@@ -58,17 +58,17 @@ fn resumed(
 }
 
 /// Lists the warnings about objects as `Reason: object, object`.
-fn warnings(plan: &RestorePlan) -> String {
+pub(super) fn warnings(plan: &RestorePlan) -> String {
     let about_objects = plan.warnings.iter().filter(|warning| warning.count > 0);
     let lines = about_objects.map(|warning| format!("{:?}: {}", warning.reason, warning.objects.join(", ")));
     lines.collect::<Vec<_>>().join("; ")
 }
 
-fn object(entries: &EntryMap, location: &str) -> Document {
+pub(super) fn object(entries: &EntryMap, location: &str) -> Document {
     document_at(entries, &key(location)).unwrap_or_default()
 }
 
-fn with(body: &Json, changes: &[(&str, Json)]) -> Json {
+pub(super) fn with(body: &Json, changes: &[(&str, Json)]) -> Json {
     let mut document = Document::from_value(body.clone()).unwrap();
     changes.iter().for_each(|(path, value)| document.set(path, value.clone()));
     document.into_value()
@@ -85,7 +85,7 @@ fn with_ledger_entry(mut entries: EntryMap, body: &str) -> EntryMap {
     entries
 }
 
-fn claim() -> Json {
+pub(super) fn claim() -> Json {
     let annotations = json!({
         "pv.kubernetes.io/bind-completed": "yes", "volume.kubernetes.io/selected-node": "n", "own": "kept",
     });
@@ -95,7 +95,7 @@ fn claim() -> Json {
     })
 }
 
-fn volume(source: &str, fields: Json) -> Json {
+pub(super) fn volume(source: &str, fields: Json) -> Json {
     let reference = json!({"namespace": "a", "name": "data", "uid": uid(CLAIM)});
     json!({
         "spec": {"claimRef": reference, "persistentVolumeReclaimPolicy": "Delete", source: fields},
@@ -194,7 +194,6 @@ fn a_lost_volume_is_reported_and_replaced_only_with_consent() {
         (Undelete, &other, node.clone(), PROBABLY, ["Bound", NEW]),
         (Undelete, &retained, node.clone(), KEPT, ["Bound"; 2]),
         (Undelete, &retained, now_has(&retained, &released), KEPT, ["Bound"; 2]),
-        (Fork, &other, node.clone(), "VolumeShared", ["Bound"; 2]),
     ];
     for (row, (action, volume, current, reason, outcomes)) in cases.into_iter().enumerate() {
         let past = cluster(&[(CLAIM, claim()), (VOLUME, volume.clone())]);
@@ -408,19 +407,13 @@ fn each_difference_from_the_past_has_a_warning() {
             "ServiceAddressReverted: services a/x (30002)",
         ),
         (Restore, one("services a/x", &service()), none(), ""),
-        (
-            Fork,
-            one("validatingwebhookconfigurations x", &empty),
-            none(),
-            "WebhookNotForked: validatingwebhookconfigurations x",
-        ),
         (Fork, one("apiservices x", &empty), none(), ""),
         (Restore, pod("Never", "Running"), none(), "RunsAgain: pods a/x"),
         (Restore, pod("Never", "Running"), pod("Never", "Succeeded"), ""),
         (Restore, pod("Never", "Succeeded"), none(), ""),
         (Undelete, pod("Always", "Running"), none(), ""),
-        (Fork, pod("Always", "Running"), none(), "SecondCopy: pods a/x"),
-        (Fork, one("deployments a/x", &empty), none(), "SecondCopy: deployments a/x"),
+        (Fork, pod("Always", "Running"), none(), "OutboundBlocked: pods a/x"),
+        (Fork, one("deployments a/x", &empty), none(), "OutboundBlocked: deployments a/x"),
         (Fork, one("deployments a/x", &json!({"spec": {"replicas": 0}})), none(), ""),
         (Undelete, one("deployments a/x", &empty), none(), ""),
     ];
@@ -451,7 +444,7 @@ fn a_service_shows_only_the_load_balancer_that_it_has() {
         (Restore, &first, Some(recreated), "", format!("{CHANGED}; {DELETED}")),
         (Restore, &plain, Some(second.clone()), "", DELETED.to_owned()),
         (Undelete, &first, None, "", CHANGED.to_owned()),
-        (Fork, &first, None, "", "SecondLoadBalancer: services a/x".to_owned()),
+        (Fork, &first, None, "", "InternalLoadBalancer: services a/x".to_owned()),
     ] {
         let current = cluster(current.map(|body| ("services a/x", body)).as_slice());
         let (plan, after) = run(action, &current, &cluster(&[("services a/x", past.clone())]), false);
@@ -514,7 +507,7 @@ fn a_job_keeps_the_record_of_its_work() {
         (Restore, &running, Some(&recreated), &running, "RunsAgain: jobs a/x"),
         (Restore, &running, None, &running, "RunsAgain: jobs a/x"),
         (Undelete, &running, None, &running, "RunsAgain: jobs a/x"),
-        (Fork, &running, None, &running, "RunsAgain: jobs a/x"),
+        (Fork, &running, None, &running, "JobSuspended: jobs a/x"),
         (Restore, &finished, None, &finished, ""),
         (Restore, &suspended, None, &suspended, ""),
     ] {
@@ -545,7 +538,7 @@ fn a_cron_job_does_not_repeat_a_time_that_it_has_recorded() {
         (Undelete, late(1800), None, 1, CATCHES_UP.to_owned()),
         (Undelete, late(1799), None, 1, String::new()),
         (Undelete, with(&hourly(1), &[("spec.suspend", json!(true))]), None, 1, String::new()),
-        (Fork, hourly(1), None, 1, format!("SecondCopy: cronjobs a/x; {CATCHES_UP}")),
+        (Fork, hourly(1), None, 1, "JobSuspended: cronjobs a/x".to_owned()),
     ] {
         let current = cluster(current.map(|body| ("cronjobs a/x", body)).as_slice());
         let (plan, after) = run(action, &current, &cluster(&[("cronjobs a/x", past.clone())]), false);

@@ -12,22 +12,23 @@ use serde_json::{Value, json};
 use store_mvcc::{EntryMap, StoreKey};
 use uuid::Uuid;
 
+use super::snapshots::{NewVolumes, SOURCE_ANNOTATIONS, SnapshotIndex};
 use super::{PlanKind, Review, copy_field, document_at, documents, str_at};
 use crate::entries_of;
 use crate::warnings::WarningReason;
 
-const CLAIMS: &str = "persistentvolumeclaims";
-const VOLUMES: &str = "persistentvolumes";
+pub(super) const CLAIMS: &str = "persistentvolumeclaims";
+pub(super) const VOLUMES: &str = "persistentvolumes";
 const SNAPSHOTS: &str = "snapshot.storage.k8s.io/volumesnapshots";
 const SNAPSHOT_CONTENTS: &str = "snapshot.storage.k8s.io/volumesnapshotcontents";
 /// The collection in which a cell stores the ledger of `cloud-controllers`.
-const LEDGER: &str = "_cloud";
+pub(super) const LEDGER: &str = "_cloud";
 
-const CLOUD_DRIVER: &str = "disk.roadstead.dev";
+pub(super) const CLOUD_DRIVER: &str = "disk.roadstead.dev";
 /// Volume annotation: the node that holds the directory of a `local-path` volume.
 const NODE: &str = "roadstead.dev/node";
 const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
-const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
+pub(super) const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
 /// The annotations that a claim gets while it is provisioned and bound.
 const BINDING_ANNOTATIONS: [&str; 6] = [
     BIND_COMPLETED,
@@ -38,9 +39,9 @@ const BINDING_ANNOTATIONS: [&str; 6] = [
     "volume.kubernetes.io/storage-resizer",
 ];
 
-const RECLAIM_POLICY: &str = "spec.persistentVolumeReclaimPolicy";
+pub(super) const RECLAIM_POLICY: &str = "spec.persistentVolumeReclaimPolicy";
 const DELETION_POLICY: &str = "spec.deletionPolicy";
-const RETAIN: &str = "Retain";
+pub(super) const RETAIN: &str = "Retain";
 
 const HOST_PATH_TYPE: &str = "spec.hostPath.type";
 /// With this type, a node replaces a missing directory with an empty one.
@@ -48,9 +49,15 @@ const CREATES_DIRECTORY: &str = "DirectoryOrCreate";
 const REQUIRES_DIRECTORY: &str = "Directory";
 
 impl Review<'_> {
-    pub(super) fn check_volumes(&mut self) {
+    pub(super) fn check_volumes(&mut self) -> NewVolumes {
         let cloud_volumes = LedgerIndex::read(self.current, "volume");
+        let snapshots = SnapshotIndex::read(self.current, None);
         let mut claims = self.bound_claims();
+        let mut new_volumes = NewVolumes::default();
+        if self.options.with_volumes && !self.is_undelete() {
+            self.replace_cloud_volumes(&mut claims, &mut new_volumes);
+        }
+
         for (key, volume) in documents(entries_of(self.past, VOLUMES)) {
             let binding = (key.name.to_string(), str_at(&volume, "spec.claimRef.uid").to_owned());
             let claim = claims.remove(&binding);
@@ -68,7 +75,18 @@ impl Review<'_> {
                     self.bind_again(key);
                     self.warnings.add(WarningReason::VolumeStateUnknown, &claim);
                 }
-                (Some(claim), Some(loss)) => self.handle_loss(&claim, key, loss),
+                (Some(claim), Some(loss)) => {
+                    let snapshot = snapshots.latest(&claim.name, str_at(&volume, "spec.csi.volumeHandle"));
+                    match snapshot.filter(|_| {
+                        loss == WarningReason::VolumeDeleted && self.recreated_claim(&claim).is_none()
+                    }) {
+                        Some(snapshot) => {
+                            self.fill_claim(&claim, &volume, snapshot, &mut new_volumes);
+                            self.keep_current(key);
+                        }
+                        None => self.handle_loss(&claim, key, loss),
+                    }
+                }
                 (Some(claim), None) if self.is_fork() => {
                     self.warnings.add(WarningReason::VolumeShared, &claim)
                 }
@@ -102,7 +120,9 @@ impl Review<'_> {
         if matches!(self.kind, PlanKind::Restore) {
             self.report_removed_volumes();
             self.retain_volumes(&cloud_volumes);
+            self.restart_pods_of_changed_claims(&new_volumes);
         }
+        new_volumes
     }
 
     /// Keeps a restore from deleting data that a user has protected or rescued since. The past state may have a
@@ -232,17 +252,21 @@ impl Review<'_> {
         }
     }
 
-    /// Keeps the claim that has taken the place of the desired one, with its volume. Returns false if there is none.
+    /// Returns the claim that has taken the place of the desired one, if there is one.
+    fn recreated_claim(&self, key: &StoreKey) -> Option<Document> {
+        let current = document_at(self.current, key)?;
+        let volume = StoreKey::new(VOLUMES, str_at(&current, "spec.volumeName"));
+        let is_other = current.uid() != document_at(&self.desired, key)?.uid();
+        (is_other && !current.is_deleting() && !self.past.contains_key(&volume)).then_some(current)
+    }
+
+    /// Keeps the [`Self::recreated_claim`] with its volume. Returns false if there is none.
     fn keep_recreated_claim(&mut self, key: &StoreKey) -> bool {
-        let (Some(mut current), Some(desired)) =
-            (document_at(self.current, key), document_at(&self.desired, key))
+        let (Some(mut current), Some(desired)) = (self.recreated_claim(key), document_at(&self.desired, key))
         else {
             return false;
         };
         let volume = StoreKey::new(VOLUMES, str_at(&current, "spec.volumeName"));
-        if current.uid() == desired.uid() || current.is_deleting() || self.past.contains_key(&volume) {
-            return false;
-        }
 
         // Its present owner may not survive the restore, and the garbage collector would then delete the data.
         copy_field(&mut current, &desired, "metadata.ownerReferences");
@@ -277,12 +301,12 @@ impl Review<'_> {
     }
 
     /// Turns a desired claim into a new one. It gets a new UID, from which provisioners derive the volume's name.
-    fn unbind(&mut self, key: &StoreKey) {
+    pub(super) fn unbind(&mut self, key: &StoreKey) {
         let Some(mut claim) = document_at(&self.desired, key) else { return };
         claim.set("metadata.uid", Uuid::new_v4().to_string());
-        claim
-            .object_mut("metadata.annotations")
-            .retain(|name, _| !BINDING_ANNOTATIONS.contains(&name.as_str()));
+        claim.object_mut("metadata.annotations").retain(|name, _| {
+            !BINDING_ANNOTATIONS.iter().chain(&SOURCE_ANNOTATIONS).any(|known| known == name)
+        });
         // The source of its first contents may be gone too, and the claim would wait for it forever.
         for path in ["spec.volumeName", "spec.dataSource", "spec.dataSourceRef"] {
             claim.remove(path);

@@ -20,21 +20,8 @@ impl Review<'_> {
 
         // The only pods that a plan writes are those without a controller.
         for (key, pod) in documents(&self.written("pods")) {
-            let starts = str_at(&pod, "status.phase") == "Pending";
-            if starts && matches!(str_at(&pod, "spec.restartPolicy"), "Never" | "OnFailure") {
+            if runs_to_completion(&pod) && (self.options.run_jobs || !self.is_fork()) {
                 self.warnings.add(WarningReason::RunsAgain, key);
-            } else if starts && self.is_fork() {
-                self.warnings.add(WarningReason::SecondCopy, key);
-            }
-        }
-
-        if self.is_fork() {
-            for collection in ["cronjobs", "daemonsets", "deployments", "statefulsets"] {
-                for (key, workload) in documents(&self.written(collection)) {
-                    if is_active(&workload) && workload.get_i64("spec.replicas") != Some(0) {
-                        self.warnings.add(WarningReason::SecondCopy, key);
-                    }
-                }
             }
         }
     }
@@ -78,12 +65,18 @@ impl Review<'_> {
 }
 
 /// Returns true unless the workload is suspended or being deleted.
-fn is_active(workload: &Document) -> bool {
+pub(super) fn is_active(workload: &Document) -> bool {
     workload.get("spec.suspend") != Some(&Value::Bool(true)) && !workload.is_deleting()
 }
 
+/// Returns true if `pod` has yet to run, and is not restarted once it has succeeded.
+pub(super) fn runs_to_completion(pod: &Document) -> bool {
+    str_at(pod, "status.phase") == "Pending"
+        && matches!(str_at(pod, "spec.restartPolicy"), "Never" | "OnFailure")
+}
+
 /// Returns true if the Job's outcome is decided, so that it creates no more pods.
-fn has_finished(job: &Document) -> bool {
+pub(super) fn has_finished(job: &Document) -> bool {
     job.get_array("status.conditions").iter().any(|condition| {
         let name = condition["type"].as_str().unwrap_or_default();
         condition["status"] == "True"

@@ -191,7 +191,12 @@ const preview = (o: string, c: string, how: "restore" | "undelete" | "fork", fie
 };
 export const previewRestore = (o: string, c: string, body: RestoreCluster) => preview(o, c, "restore", { ...body });
 export const previewUndelete = (o: string, c: string, body: Undelete) => preview(o, c, "undelete", { ...body });
-export const previewFork = (o: string, c: string, point: string) => preview(o, c, "fork", { point });
+/** The fields of a fork on which its preview depends. */
+type ForkChoices = Pick<
+  CreateFork,
+  "point" | "with_volumes" | "allow_outbound" | "allow_public_load_balancers" | "run_jobs" | "share_volumes"
+>;
+export const previewFork = (o: string, c: string, choices: ForkChoices) => preview(o, c, "fork", choices);
 export const restore = (o: string, c: string, body: RestoreCluster) => requestRestore(cluster(o, c), "restore", body);
 export const undelete = (o: string, c: string, body: Undelete) => requestRestore(cluster(o, c), "undelete", body);
 export const fork = (o: string, body: CreateFork) => request<Fork>(`${org(o)}/forks`, { method: "POST", body });

@@ -6,6 +6,7 @@ use fleet_model::dry_run::{ChangeImpact, DisruptionReport, ObjectTally};
 use fleet_model::node_encryption::NodeEncryption;
 use fleet_model::{
     Cluster, MachineAction, MachineState, NodePool, NodePoolConfig, Retention, Taint, TaintEffect,
+    VolumeSnapshotSettings,
 };
 
 /// A response of the cluster's leader, or the reason why there is none.
@@ -184,6 +185,14 @@ impl ImpactBuilder {
         self.objects(&report.volumes, "cloud volume", fate);
         self.objects(&report.snapshots, "volume snapshot", fate);
         self.objects(&report.retained, "retained disk", "will outlive the cluster, and will still be billed");
+    }
+
+    /// A shorter retention also applies to existing snapshots. A cluster that is opting in has none to lose.
+    pub(super) fn snapshot_change(&mut self, before: VolumeSnapshotSettings, after: VolumeSnapshotSettings) {
+        if before != VolumeSnapshotSettings::default() && after.retention() < before.retention() {
+            let oldest_kept = self.now.saturating_sub(after.retention()).unwrap_or(Timestamp::MIN);
+            self.warn(format!("The automatic snapshots from before {} will be deleted.", time(oldest_kept)));
+        }
     }
 
     pub(super) fn network_change(&mut self, before: &Cluster, after: &Cluster) {

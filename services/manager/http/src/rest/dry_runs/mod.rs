@@ -151,6 +151,8 @@ impl Examination<'_> {
         }
 
         self.impact.network_change(before, after);
+        self.impact
+            .snapshot_change(before.spec.settings.volume_snapshots, after.spec.settings.volume_snapshots);
         if after.spec.settings.release_channel != before.spec.settings.release_channel
             && let Some(row) = self.state.db.cluster_row(after.id).await?
             && let Some(change) =

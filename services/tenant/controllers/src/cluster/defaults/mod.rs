@@ -39,6 +39,8 @@ pub struct CustomNetwork {
     pub dns: bool,
     /// True if the built-in pod network uses WireGuard instead of its usual transports.
     pub wireguard: bool,
+    /// True if nodes must keep pods from opening connections outside the cluster.
+    pub block_outbound: bool,
 }
 
 pub struct ClusterDefaultsController {
@@ -171,6 +173,9 @@ fn plan_settings(
     });
     if custom.wireguard {
         data["nodeEncryption"] = "wireguard".into();
+    }
+    if custom.block_outbound {
+        data["blockOutbound"] = "true".into();
     }
     if *network != ClusterNetwork::default() {
         for (key, value) in [

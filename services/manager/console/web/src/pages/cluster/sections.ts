@@ -237,7 +237,7 @@ export const clusterSections: readonly Section<ClusterAccess>[] = [
       {
         path: "settings",
         title: "General",
-        keywords: "name labels replicas isolation idle",
+        keywords: "name labels replicas isolation idle snapshots",
         Page: lazy(() => import("../settings/General")),
       },
       {
@@ -249,7 +249,7 @@ export const clusterSections: readonly Section<ClusterAccess>[] = [
       {
         path: "network",
         title: "Network",
-        keywords: "ranges encryption sources",
+        keywords: "ranges encryption sources confinement outbound",
         Page: lazy(() => import("../settings/Network")),
       },
       {

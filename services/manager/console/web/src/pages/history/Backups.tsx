@@ -8,8 +8,9 @@ import { Heading, Loaded } from "../../ui/layout";
 import { useSearchParam } from "../../ui/search";
 import { counted, formatTime, localInput } from "../../ui/units";
 import { useResource } from "../Resource";
+import { ForkButton } from "./Fork";
 import { useChanges } from "./past";
-import { ForkButton, RestoreButton, RestoreDialog } from "./Restore";
+import { RestoreButton, RestoreDialog } from "./Restore";
 import { RefreshButton, Timeline } from "./Timeline";
 
 /** Restore points have no event stream. */
@@ -83,7 +84,7 @@ function AtTime({ windows, onDone }: DoneProps & { windows: RestorePoints["windo
   return (
     <Card
       title="Go back to a time"
-      description={`The backup has every moment ${spans.join(", and ")}. It has the cluster's objects, but not the data on its volumes.`}
+      description={`The backup has every moment ${spans.join(", and ")}. It has the cluster's objects. The data on cloud volumes needs snapshots, which you can schedule under Settings.`}
     >
       <div className="toolbar">
         <TextField

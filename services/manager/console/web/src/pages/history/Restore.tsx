@@ -1,20 +1,17 @@
-/** The dialogs that restore and fork a cluster. Each shows a preview first, as the one that undoes a deletion does. */
+/** The dialog that restores a cluster, and the preview that it shares with those of a fork and of an undelete. */
 
-import { useNavigate } from "@tanstack/react-router";
 import { type ReactNode, useState } from "react";
 import * as calls from "../../api/calls";
 import { ApiError } from "../../api/http";
 import type { RestorePreview, RestoreResult } from "../../api/types";
 import { useDiscovery } from "../../kube/hooks";
-import { liveOf } from "../../live";
-import { useRights } from "../../rights";
 import { Button, Note, TextField } from "../../ui/basics";
 import { CheckField, SwitchField } from "../../ui/controls";
 import { Loaded } from "../../ui/layout";
 import { FormDialog, useReview } from "../../ui/overlays";
 import { counted, formatTime } from "../../ui/units";
 import { useCluster } from "../cluster/context";
-import { NAME_RULES } from "../commonFields";
+import { NewVolumes } from "./NewVolumes";
 import { refreshChanges, useChanges } from "./past";
 
 /** A preview, or the reason why the manager could not make one. */
@@ -58,6 +55,7 @@ export function PreviewWarnings({ of }: { of: PreviewOutcome }) {
           )}
         </Note>
       ))}
+      <NewVolumes {...of} />
       {of.lost_volumes > 0 && (
         <CheckField
           label={`Give ${of.lost_volumes} ${of.lost_volumes === 1 ? "claim a new, empty volume" : "claims new, empty volumes"}`}
@@ -89,7 +87,8 @@ export function RestoreButton({ label, children, ...props }: RestoreProps & { la
 export function RestoreDialog({ moment, onDone, onClose }: RestoreProps & { onClose: () => void }) {
   const { org, cluster } = useCluster();
   const [withRbac, setWithRbac] = useState(false);
-  const body = { point: moment.point, with_rbac: withRbac };
+  const [withVolumes, setWithVolumes] = useState(false);
+  const body = { point: moment.point, with_rbac: withRbac, ...(withVolumes && { with_volumes: true }) };
   const preview = useReview(true, () => previewOrError(calls.previewRestore(org, cluster.id, body)), body);
   const restore = async (form: FormData) => {
     onDone(await calls.restore(org, cluster.id, { ...body, ...volumeConsent(form) }));
@@ -119,6 +118,12 @@ export function RestoreDialog({ moment, onDone, onClose }: RestoreProps & { onCl
           )
         }
       </Loaded>
+      <SwitchField
+        label="Also restore the data of cloud volumes"
+        hint="Each claim gets a new volume from its latest earlier snapshot, and its pods restart. The replaced volumes are kept."
+        checked={withVolumes}
+        onChange={setWithVolumes}
+      />
       <SwitchField
         label="Also restore roles and bindings"
         hint="This brings back permissions that were revoked since."
@@ -159,53 +164,5 @@ function UndoneChanges({ after }: { after: number }) {
         {undone.length > MAX_UNDONE_SHOWN && <li>and {undone.length - MAX_UNDONE_SHOWN} more</li>}
       </ul>
     </div>
-  );
-}
-
-/** Renders nothing for a user who may not create clusters. */
-export function ForkButton({ moment, label = "Fork" }: { moment: Moment; label?: string }) {
-  const [isOpen, setOpen] = useState(false);
-  if (!useRights().can("preview_fork")) return null;
-  return (
-    <>
-      <Button icon="copy" onClick={() => setOpen(true)}>
-        {label}
-      </Button>
-      {isOpen && <ForkDialog moment={moment} onClose={() => setOpen(false)} />}
-    </>
-  );
-}
-
-function ForkDialog({ moment: { point, text }, onClose }: { moment: Moment; onClose: () => void }) {
-  const { org, cluster } = useCluster();
-  const navigate = useNavigate();
-  const preview = useReview(true, () => previewOrError(calls.previewFork(org, cluster.id, point)));
-  const fork = async (form: FormData) => {
-    const forked = await calls.fork(org, {
-      source: cluster.id,
-      name: String(form.get("name")).trim(),
-      point,
-      ...volumeConsent(form),
-    });
-    liveOf(org).put({ type: "cluster", value: forked.cluster });
-    await navigate({ to: "/o/$org/clusters/$cluster", params: { org, cluster: forked.cluster.name } });
-  };
-  return (
-    <FormDialog
-      title={`Fork ${cluster.name} ${text}`}
-      submit="Fork"
-      disabled={!preview.data}
-      onSubmit={fork}
-      onClose={onClose}
-    >
-      <p>
-        This creates a new cluster with a copy of the objects, except nodes, tokens and webhooks. {cluster.name} stays
-        as it is.
-      </p>
-      <TextField label="Name" name="name" required autoFocus {...NAME_RULES} />
-      <Loaded query={preview} label="the preview">
-        {(outcome) => outcome && <PreviewWarnings of={outcome} />}
-      </Loaded>
-    </FormDialog>
   );
 }

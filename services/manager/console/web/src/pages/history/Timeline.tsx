@@ -17,8 +17,9 @@ import { counted, formatTime } from "../../ui/units";
 import { useCluster } from "../cluster/context";
 import { useLinks } from "../cluster/links";
 import { byDay, type Change, describeUser, TOKEN_PREFIX } from "./changes";
+import { ForkButton } from "./Fork";
 import { MAX_PAGES, readObject, type useChanges, useFollowing } from "./past";
-import { ForkButton, RestoreButton } from "./Restore";
+import { RestoreButton } from "./Restore";
 import { Undo } from "./Undo";
 import "./timeline.css";
 

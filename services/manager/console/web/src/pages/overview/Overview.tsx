@@ -60,6 +60,7 @@ export default function Overview() {
   const withoutKubernetes = (
     <>
       <Heading title="Overview" actions={share} />
+      <ConfinementNote />
       <ControlPlaneHealth />
       <div className="columns">
         <Capacity />
@@ -96,6 +97,7 @@ export default function Overview() {
     return (
       <>
         <Heading title="Overview" actions={actions} />
+        <ConfinementNote />
         <Dashboard usage={current} />
       </>
     );
@@ -104,6 +106,23 @@ export default function Overview() {
     <Loaded query={usage} label="the overview">
       {content}
     </Loaded>
+  );
+}
+
+/** A pod's refused connection would otherwise look like a fault of the network. */
+function ConfinementNote() {
+  const { confinement } = useCluster().cluster.settings ?? {};
+  const { can } = useRights();
+  const links = useLinks();
+  if (!confinement?.block_outbound && !confinement?.internal_load_balancers) return null;
+
+  const exception = confinement.allow_unconfined_pods ? ", except those that cannot be confined" : "";
+  return (
+    <Note>
+      This cluster is confined. {confinement.block_outbound && `Its pods cannot connect to the outside${exception}. `}
+      {confinement.internal_load_balancers && "Its load balancers are internal. "}
+      {can("update_cluster_settings") && <Link {...links.tab("network")}>Change that</Link>}
+    </Note>
   );
 }
 

@@ -19,6 +19,7 @@ import { NamespaceSelect, useNamespace } from "../cluster/NamespaceSelect";
 import { clusterSections } from "../cluster/sections";
 import { locate } from "../navigation";
 import { CronJobActions, DeleteSelected, isDeletedInBulk } from "./Actions";
+import { CloudVolumes } from "./CloudVolumes";
 import { compareNames, createdColumn, labelText, nameColumn, namespaceColumn, stateColumn } from "./columns";
 import { ServiceAddress } from "./facts";
 import { usePodColumns } from "./podColumns";
@@ -178,6 +179,7 @@ function Objects({ resource }: { resource: ApiResource }) {
           empty={status && <Empty title={`No ${title} have the status ${status}`} />}
         />
       </Collection>
+      {resource.id === "persistentvolumeclaims" && <CloudVolumes />}
     </>
   );
 }

@@ -1,4 +1,4 @@
-/** The name and the control plane of a cluster, and when it sleeps. */
+/** The name and the control plane of a cluster, when it sleeps, and the snapshots of its volumes. */
 
 import * as calls from "../../api/calls";
 import { liveOf } from "../../live";
@@ -27,6 +27,29 @@ const sleepFields: readonly FieldSpec[] = [
     presets: [15 * MINUTE, HOUR, DAY],
     zero: "Never",
     empty: "The operator's default",
+  },
+];
+
+const snapshotFields: readonly FieldSpec[] = [
+  {
+    name: "volume_snapshots.interval_seconds",
+    label: "Take a snapshot every",
+    type: "duration",
+    presets: [HOUR, 6 * HOUR, DAY],
+    empty: "Never",
+  },
+  {
+    name: "volume_snapshots.before_deletion",
+    label: "Take a last snapshot before a volume is deleted",
+    type: "switch",
+    hint: "Undoing the deletion of a claim or a namespace then brings its data back.",
+  },
+  {
+    name: "volume_snapshots.retention_seconds",
+    label: "Keep snapshots for",
+    type: "duration",
+    presets: [DAY, 7 * DAY, 30 * DAY],
+    hint: "A shorter time deletes the older snapshots within a minute.",
   },
 ];
 
@@ -63,6 +86,11 @@ export default function General({ path }: { path: string }) {
         title="Sleep"
         description="A control plane that is not used costs less. Any request wakes it."
         fields={sleepFields}
+      />
+      <ControlPlaneCard
+        title="Volume snapshots"
+        description="With these, a restore or a fork can use the earlier data of cloud volumes. Each is billed with its volume's size."
+        fields={snapshotFields}
       />
     </div>
   );

@@ -1,6 +1,7 @@
-/** The addresses of a cluster, who may reach its API, and the components of its pod network. */
+/** The addresses of a cluster, who may reach its API, what its pods may reach, and the components of its pod network. */
 
 import { useQuery } from "@tanstack/react-query";
+import type { ControlPlaneSettings } from "../../api/types";
 import { Card } from "../../ui/basics";
 import { FieldValues } from "../../ui/FieldInputs";
 import type { FieldSpec } from "../../ui/fields";
@@ -33,6 +34,28 @@ const encryptionField: FieldSpec = {
   ],
 };
 
+const confinementFields: readonly FieldSpec[] = [
+  {
+    name: "confinement.block_outbound",
+    label: "Block outbound connections",
+    type: "switch",
+    hint: "Without this, a fork's pods can act on outside systems with the Secrets of its source.",
+  },
+  {
+    name: "confinement.allow_unconfined_pods",
+    label: "Start pods that cannot be confined",
+    type: "switch",
+    when: (settings: ControlPlaneSettings) => settings.confinement?.block_outbound ?? false,
+    hint: "Privileged pods and those on the host's network then start, and can reach the outside.",
+  },
+  {
+    name: "confinement.internal_load_balancers",
+    label: "Make all load balancers internal",
+    type: "switch",
+    hint: "Without this, they are public unless their Service asks otherwise.",
+  },
+];
+
 export default function Network({ path }: { path: string }) {
   const { cluster } = useCluster();
   const status = useQuery(statusQuery(path)).data;
@@ -47,6 +70,11 @@ export default function Network({ path }: { path: string }) {
         <FieldValues fields={addressFields} object={cluster} />
       </Card>
       <ControlPlaneCard title="Pod traffic" fields={[encryptionField]} />
+      <ControlPlaneCard
+        title="Confinement"
+        description="Keeps workloads from acting on the outside world. A new fork starts with it."
+        fields={confinementFields}
+      />
       <ClusterCard
         title="Network components"
         description="Each is built in, unless you run your own."

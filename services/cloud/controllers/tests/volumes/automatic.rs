@@ -1,0 +1,142 @@
+//! Tests automatic snapshots, and the claims that get their data. The tests write what a restore would.
+
+use cloud_interface::{ResourceKind, VolumeCopy, VolumeSnapshotSettings};
+
+use super::*;
+
+const HOUR: u64 = 3600;
+
+fn ids_of(cluster: &TestCluster, kind: ResourceKind) -> Vec<String> {
+    let resources = cluster.cloud.resources().into_iter();
+    resources.filter(|item| item.kind == kind && item.cluster == cluster.id).map(|item| item.id).collect()
+}
+
+fn snapshots(cluster: &TestCluster) -> Vec<String> {
+    ids_of(cluster, ResourceKind::Snapshot)
+}
+
+fn set_schedule(cluster: &TestCluster, interval_seconds: Option<u32>, before_deletion: bool) {
+    let settings =
+        VolumeSnapshotSettings { interval_seconds, retention_seconds: Some(7200), before_deletion };
+    cluster.desired.send_modify(|desired| desired.volume_snapshots = settings);
+}
+
+fn release(cluster: &TestCluster, volume: &str) {
+    cluster.api.remove(&CLAIMS, "default", "data");
+    edit(cluster, &VOLUMES, volume, |object| object["status"]["phase"] = json!("Released"));
+}
+
+/// Writes a claim that is to get the data that the annotation `key` names. Returns the name of its PersistentVolume.
+fn restored_claim(cluster: &TestCluster, name: &str, key: &str, id: &str) -> String {
+    let metadata =
+        json!({"name": name, "namespace": "default", "annotations": {format!("{DRIVER}/{key}"): id}});
+    let spec = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Mi"}}});
+    let volume =
+        format!("pvc-{}", cluster.api.put(&CLAIMS, json!({"metadata": metadata, "spec": spec})).header.uid);
+    edit(cluster, &CLAIMS, name, |claim| claim["spec"]["volumeName"] = json!(volume));
+    volume
+}
+
+#[tokio::test(start_paused = true)]
+async fn scheduled_snapshots_expire_and_a_failure_is_a_condition() {
+    let mut cluster = with_machine().await;
+    bound_claim(&cluster, "data").await;
+    cluster.desired.send_modify(|desired| desired.volume_quota_gib = Some(1));
+    set_schedule(&cluster, Some(3600), false);
+    run_for(&cluster, 60).await;
+    let condition = cluster.api.read(&CLAIMS, "default", "data").unwrap()["status"]["conditions"][0].clone();
+    assert!(
+        condition["type"] == "CloudSnapshotFailed" && condition["reason"] == "QuotaExceeded",
+        "{condition}"
+    );
+
+    cluster.desired.send_modify(|desired| desired.volume_quota_gib = None);
+    cluster.cloud.lose_response(ProviderCall::EnsureResource);
+    run_for(&cluster, 60).await;
+    assert_eq!(failure_reason(&cluster, "data"), Value::Null);
+
+    let first = snapshots(&cluster);
+    cluster.fail_over().await;
+    run_for(&cluster, 4 * HOUR).await;
+    let later = snapshots(&cluster);
+    assert!((1..=3).contains(&later.len()) && !later.contains(&first[0]), "{first:?} {later:?}");
+
+    set_schedule(&cluster, None, false);
+    run_for(&cluster, 2 * HOUR + 120).await;
+    assert_eq!(snapshots(&cluster), [""; 0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_volume_is_deleted_only_after_its_last_snapshot_which_only_its_claim_gets() {
+    let cluster = with_machine().await;
+    let volume = bound_claim(&cluster, "data").await;
+    run_for(&cluster, 5).await;
+    set_schedule(&cluster, None, true);
+    cluster.desired.send_modify(|desired| desired.volume_quota_gib = Some(1));
+    for _ in 0..8 {
+        cluster.cloud.fail(ProviderCall::EnsureResource, CloudError::Denied("no".to_owned()));
+    }
+    release(&cluster, &volume);
+    run_for(&cluster, 5).await;
+    assert_eq!((ids_of(&cluster, ResourceKind::Volume).len(), snapshots(&cluster).len()), (1, 0));
+    assert!(cluster.reasons().contains(&"SnapshotFailed".to_owned()));
+
+    run_for(&cluster, 300).await;
+    let last = snapshots(&cluster);
+    assert_eq!((ids_of(&cluster, ResourceKind::Volume).len(), last.len()), (0, 1));
+
+    cluster.desired.send_modify(|desired| desired.volume_quota_gib = None);
+    restored_claim(&cluster, "thief", "from-snapshot", &last[0]);
+    let volume = restored_claim(&cluster, "data", "from-snapshot", &last[0]);
+    run_for(&cluster, 5).await;
+    assert_eq!(failure_reason(&cluster, "thief"), "SnapshotUnavailable");
+    assert_eq!(cluster.api.read(&VOLUMES, "", &volume).unwrap()["spec"]["capacity"]["storage"], "1Gi");
+    assert_eq!(ids_of(&cluster, ResourceKind::Volume).len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_fork_creates_a_volume_only_from_a_granted_snapshot() {
+    let source = with_machine().await;
+    bound_claim(&source, "data").await;
+    let volume_id = ids_of(&source, ResourceKind::Volume).remove(0);
+    let copy = VolumeCopy {
+        source: source.id,
+        claim: "default/data".to_owned(),
+        volume_id: volume_id.clone(),
+        provider: "fake".to_owned(),
+        zone: source.cloud.machines()[0].zone.clone(),
+        size_bytes: 1 << 30,
+        is_block: false,
+        snapshot_token: Some("fork-1".to_owned()),
+        snapshot_id: None,
+        problem: None,
+    };
+    source.desired.send_modify(|desired| desired.volume_copies.outgoing = vec![copy.clone()]);
+    run_for(&source, 5).await;
+    let snapshot_id = snapshots(&source).pop();
+
+    let mut fork = start().await;
+    fork.cloud = source.cloud.clone();
+    fork.fail_over().await;
+    let volume = restored_claim(&fork, "data", "copy-of", &volume_id);
+    let granted = VolumeCopy { snapshot_id, ..copy.clone() };
+    for (incoming, expected) in [
+        (VolumeCopy { claim: "other/data".to_owned(), ..granted.clone() }, json!("SnapshotUnavailable")),
+        (copy.clone(), Value::Null),
+        (VolumeCopy { problem: Some("no quota".to_owned()), ..copy }, json!("SnapshotFailed")),
+        (VolumeCopy { is_block: true, ..granted.clone() }, json!("ProvisioningFailed")),
+    ] {
+        fork.desired.send_modify(|desired| desired.volume_copies.incoming = vec![incoming]);
+        tokio::time::sleep(std::time::Duration::from_secs(60)).await;
+        assert_eq!((failure_reason(&fork, "data"), ids_of(&fork, ResourceKind::Volume).len()), (expected, 0));
+    }
+
+    fork.desired.send_modify(|desired| desired.volume_copies.incoming = vec![granted]);
+    tokio::time::sleep(std::time::Duration::from_secs(60)).await;
+    let spec = fork.api.read(&VOLUMES, "", &volume).unwrap()["spec"].clone();
+    assert_eq!(ids_of(&fork, ResourceKind::Volume), [spec["csi"]["volumeHandle"].as_str().unwrap()]);
+
+    source.desired.send_modify(|desired| desired.volume_copies.outgoing.clear());
+    run_for(&source, 60).await;
+    assert_eq!((snapshots(&source).len(), ids_of(&source, ResourceKind::Volume)), (0, vec![volume_id]));
+}

@@ -1,0 +1,67 @@
+//! Automatic snapshots of cloud volumes, and the copies that a fork makes from them.
+
+use std::time::Duration;
+
+use base_ids::ClusterId;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::pool::whole_number;
+
+/// The default retention of backups, so that each restore point has a snapshot.
+const DEFAULT_RETENTION_SECONDS: u32 = 7 * 86_400;
+
+/// The automatic snapshots of a cluster's cloud volumes. They count toward the quota, and are billed.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
+pub struct VolumeSnapshotSettings {
+    /// Seconds between two snapshots of each bound volume, at least 300. By default, none are scheduled.
+    #[serde(deserialize_with = "whole_number")]
+    #[schema(minimum = 300, maximum = 31_622_400)]
+    pub interval_seconds: Option<u32>,
+    /// Seconds for which an automatic snapshot is kept, at least 3,600. The default is 7 days.
+    #[serde(deserialize_with = "whole_number")]
+    #[schema(minimum = 3600, maximum = 31_622_400)]
+    pub retention_seconds: Option<u32>,
+    /// True if the volume of a deleted claim is deleted only after a last snapshot.
+    #[schema(value_type = Option<bool>)]
+    pub before_deletion: bool,
+}
+
+impl VolumeSnapshotSettings {
+    /// Returns the retention that is in effect.
+    pub fn retention(&self) -> Duration {
+        Duration::from_secs(self.retention_seconds.unwrap_or(DEFAULT_RETENTION_SECONDS).into())
+    }
+}
+
+/// The copy of one claim's volume from a cluster to its fork.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VolumeCopy {
+    pub source: ClusterId,
+    /// `namespace/name`, in both clusters.
+    pub claim: String,
+    /// The ID of the source's volume.
+    pub volume_id: String,
+    pub provider: String,
+    /// The zone in which the fork asks for its volume.
+    pub zone: String,
+    pub size_bytes: u64,
+    pub is_block: bool,
+    /// The client token of the snapshot that the source takes for this copy. `None` if an earlier one is used.
+    pub snapshot_token: Option<String>,
+    /// The ID of the snapshot, once it is ready. The fork may then create a volume from it.
+    pub snapshot_id: Option<String>,
+    /// The reason why the snapshot is not ready, if it has failed.
+    pub problem: Option<String>,
+}
+
+/// The unfinished copies in which a cluster takes part.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct VolumeCopies {
+    /// The cluster takes or keeps a snapshot for each of these, until it leaves the list.
+    pub outgoing: Vec<VolumeCopy>,
+    /// The cluster is the fork of these.
+    pub incoming: Vec<VolumeCopy>,
+}

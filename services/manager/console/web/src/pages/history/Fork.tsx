@@ -1,0 +1,131 @@
+/** The dialog that forks a cluster. Its preview follows the choices. */
+
+import { useNavigate } from "@tanstack/react-router";
+import { useState } from "react";
+import * as calls from "../../api/calls";
+import type { CreateFork } from "../../api/types";
+import { liveOf } from "../../live";
+import { useRights } from "../../rights";
+import { Button, TextField } from "../../ui/basics";
+import { CheckField } from "../../ui/controls";
+import { Fields } from "../../ui/FieldInputs";
+import { type FieldSpec, withoutUnset } from "../../ui/fields";
+import { Loaded } from "../../ui/layout";
+import { FormDialog, useReview } from "../../ui/overlays";
+import { DAY, HOUR } from "../../ui/units";
+import { useCluster } from "../cluster/context";
+import { NAME_RULES } from "../commonFields";
+import { type Moment, PreviewWarnings, previewOrError, volumeConsent } from "./Restore";
+
+const sizeFields: readonly FieldSpec[] = [
+  {
+    name: "nodes",
+    label: "Nodes",
+    type: "number",
+    min: 1,
+    max: 1000,
+    empty: "None",
+    hint: "They are like those of this cluster's first node pool. Without nodes, no pod runs.",
+  },
+  {
+    name: "time_to_live_seconds",
+    label: "Delete the fork after",
+    type: "duration",
+    presets: [HOUR, 8 * HOUR, DAY, 7 * DAY],
+    empty: "Never",
+  },
+];
+
+/** The options that each lift one limit of a fork, with their consequences. */
+const PERMISSIONS = [
+  ["allow_outbound", "Allow outbound connections", "Pods can then use the Secrets to charge cards or send mail."],
+  ["allow_public_load_balancers", "Allow public load balancers", "The copy is then as public as this cluster."],
+  [
+    "allow_unconfined_pods",
+    "Start pods that cannot be confined",
+    "Privileged pods and those on the host's network then start, and can reach the outside.",
+  ],
+  ["run_jobs", "Run Jobs and CronJobs", "They then do their work a second time."],
+  [
+    "share_volumes",
+    "Share storage that cannot be copied",
+    "The fork can then change this cluster's data on storage such as NFS.",
+  ],
+] as const;
+
+type Flag = "with_volumes" | (typeof PERMISSIONS)[number][0];
+
+/** Renders nothing for a user who may not create clusters. */
+export function ForkButton({ moment, label = "Fork" }: { moment: Moment; label?: string }) {
+  const [isOpen, setOpen] = useState(false);
+  if (!useRights().can("preview_fork")) return null;
+  return (
+    <>
+      <Button icon="copy" onClick={() => setOpen(true)}>
+        {label}
+      </Button>
+      {isOpen && <ForkDialog moment={moment} onClose={() => setOpen(false)} />}
+    </>
+  );
+}
+
+function ForkDialog({ moment: { point, text }, onClose }: { moment: Moment; onClose: () => void }) {
+  const { org, cluster } = useCluster();
+  const navigate = useNavigate();
+  const [size, setSize] = useState<Pick<CreateFork, "nodes" | "time_to_live_seconds">>({});
+  const [flags, setFlags] = useState<Pick<CreateFork, Flag>>({});
+  const flag = (name: Flag) => ({
+    checked: flags[name] ?? false,
+    onChange: (checked: boolean) => setFlags({ ...flags, [name]: checked }),
+  });
+
+  const { allow_unconfined_pods: _, ...previewed } = flags;
+  const choices = { point, ...previewed };
+  const preview = useReview(true, () => previewOrError(calls.previewFork(org, cluster.id, choices)), choices);
+
+  const fork = async (form: FormData) => {
+    const forked = await calls.fork(org, {
+      source: cluster.id,
+      name: String(form.get("name")).trim(),
+      point,
+      ...withoutUnset(size),
+      ...flags,
+      ...volumeConsent(form),
+    });
+    liveOf(org).put({ type: "cluster", value: forked.cluster });
+    await navigate({ to: "/o/$org/clusters/$cluster", params: { org, cluster: forked.cluster.name } });
+  };
+  return (
+    <FormDialog
+      wide
+      title={`Fork ${cluster.name} ${text}`}
+      submit="Fork"
+      disabled={!preview.data}
+      onSubmit={fork}
+      onClose={onClose}
+    >
+      <p>
+        This creates a new cluster with a copy of the objects, including Secrets. It cannot act on the outside world
+        unless you allow that. {cluster.name} stays as it is.
+      </p>
+      <TextField label="Name" name="name" required autoFocus {...NAME_RULES} />
+      <CheckField
+        label="Copy the volumes"
+        hint="The fork gets its own copy of each cloud volume, from a snapshot."
+        {...flag("with_volumes")}
+      />
+      <Fields fields={sizeFields} value={size} onChange={setSize} />
+      <details>
+        <summary>Let the fork act on the outside world</summary>
+        <div className="stack">
+          {PERMISSIONS.map(([name, label, hint]) => (
+            <CheckField key={name} label={label} hint={hint} {...flag(name)} />
+          ))}
+        </div>
+      </details>
+      <Loaded query={preview} label="the preview">
+        {(outcome) => outcome && <PreviewWarnings of={outcome} />}
+      </Loaded>
+    </FormDialog>
+  );
+}

@@ -1,0 +1,92 @@
+/** The cluster's cloud volumes and snapshots as the fleet has recorded them, with the handover of a volume. */
+
+import { useQuery } from "@tanstack/react-query";
+import * as calls from "../../api/calls";
+import { asApiError, request } from "../../api/http";
+import type { ClusterVolume } from "../../api/types";
+import { bytes } from "../../kube/format";
+import { useRights } from "../../rights";
+import { Button, Card, ProblemNote, Table } from "../../ui/basics";
+import { ConfirmDialog, showToast } from "../../ui/overlays";
+import { formatTime } from "../../ui/units";
+import { useCluster } from "../cluster/context";
+
+const inWords = (name: string) => name.replaceAll("_", " ");
+
+function kindOf({ kind, reason, source_volume }: ClusterVolume): string {
+  return [kind, source_volume && `of ${source_volume}`, reason && `(${inWords(reason)})`].filter(Boolean).join(" ");
+}
+
+/** Shows nothing if there are none, or if the user is not an admin of the whole cluster. */
+export function CloudVolumes() {
+  const { org, cluster } = useCluster();
+  const { can } = useRights();
+  const path = `${calls.cluster(org, cluster.id)}/volumes`;
+  const volumes = useQuery({
+    queryKey: ["resource", path],
+    queryFn: ({ signal }) => calls.all<ClusterVolume>(path, signal),
+    enabled: can("list_cluster_volumes"),
+    staleTime: 0,
+    refetchInterval: 10_000,
+  });
+  if (volumes.error) return <ProblemNote error={asApiError(volumes.error)} />;
+  if (!volumes.data?.length) return null;
+
+  const post = async ({ id }: ClusterVolume, action: string, done: string) => {
+    await request<void>(`${path}/${encodeURIComponent(id)}/${action}`, { method: "POST" });
+    showToast(done);
+    await volumes.refetch();
+  };
+  const actions = (volume: ClusterVolume) => (
+    <>
+      {can("approve_volume_handover") && (
+        <ConfirmDialog
+          title={`Approve the handover of ${volume.id}?`}
+          trigger={<Button variant="quiet">Approve handover</Button>}
+          confirm="Approve"
+          onConfirm={() => post(volume, "approve-handover", `Approved the handover of ${volume.id}`)}
+        >
+          An admin of {org} can then hand it over. It stays in your account, but the fleet no longer bills, lists or
+          deletes it. An approval cannot be withdrawn.
+        </ConfirmDialog>
+      )}
+      {can("hand_over_volume") && (
+        <ConfirmDialog
+          title={`Hand over the volume ${volume.id}?`}
+          trigger={<Button variant="quiet">Hand over</Button>}
+          confirm="Hand over"
+          typed={volume.id}
+          onConfirm={() => post(volume, "hand-over", `Handed over ${volume.id}`)}
+        >
+          Its {bytes(volume.size_bytes)} stay at the provider {volume.provider}, for a cluster outside this fleet. Pods
+          of {cluster.name} can no longer use the claim {volume.claim}, and no restore brings the volume back. Stop
+          those pods first.
+        </ConfirmDialog>
+      )}
+    </>
+  );
+
+  return (
+    <Card title="Cloud volumes and snapshots">
+      <p className="hint">These are in all namespaces, and include those that no Kubernetes object refers to.</p>
+      <Table
+        label="Cloud volumes and snapshots"
+        head={["ID", "Kind", "Claim", "Size", "Zone", "Policy", "Created", "State", ""]}
+      >
+        {volumes.data.map((volume) => (
+          <tr key={`${volume.id}/${volume.claim}/${volume.created_at}`}>
+            <th scope="row">{volume.id}</th>
+            <td>{kindOf(volume)}</td>
+            <td>{volume.claim}</td>
+            <td>{bytes(volume.size_bytes)}</td>
+            <td>{volume.zone}</td>
+            <td>{volume.retain ? "Retain" : "Delete"}</td>
+            <td>{formatTime(volume.created_at)}</td>
+            <td>{inWords(volume.state)}</td>
+            <td className="row-actions">{volume.kind === "volume" && volume.state === "ready" && actions(volume)}</td>
+          </tr>
+        ))}
+      </Table>
+    </Card>
+  );
+}

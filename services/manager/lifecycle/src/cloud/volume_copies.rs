@@ -1,0 +1,343 @@
+//! Gives a fork its own copies of the source's cloud volumes.
+//!
+//! One row per fork is the desired state of everyone else. The source's assignment asks for a snapshot of each volume,
+//! the fork's assignment names the snapshots that are ready, and the fork's grant lets the provider accept them. This
+//! loop only asks both clusters for their progress and updates the row, so a crash of any part takes the same path as a
+//! slow step. Deleting the row ends the grants, and makes the source delete its snapshots.
+//!
+//! Not here: taking snapshots and creating volumes (`cloud-controllers`).
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use base_backoff::ExponentialBackoff;
+use base_ids::{ClusterId, OrgId};
+use fleet_model::backup::{PreviewVolume, RestorePreview};
+use fleet_model::volume_snapshots::{CopyProgress, VolumeCopyQuery};
+use fleet_model::{Cluster, ClusterState, OperationState, VolumeCopies, VolumeCopy};
+use manager_core::changefeed::Topic;
+use manager_core::problem::ApiError;
+use manager_db::{DbError, OperationProgress, VolumeCopiesRow, volume_copy_operation};
+use tokio::task::{AbortHandle, JoinSet};
+
+use super::accounts;
+use crate::{LifecycleState, cell_calls};
+
+/// Delay between two steps. It starts again from the minimum whenever the progress changes.
+const STEP_BACKOFF: ExponentialBackoff =
+    ExponentialBackoff { initial: Duration::from_millis(50), max: Duration::from_secs(2) };
+
+/// Interval between searches for copies without a change in the feed. It only makes up for a failure.
+const SEARCH_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The first snapshot of a very large volume takes many hours. The source pays for its snapshots until the end.
+const MAX_COPY_HOURS: i64 = 48;
+
+/// A cluster has at most this many volumes. Only a cell that was taken over reports more.
+const MAX_COPIES: usize = 250;
+
+/// Maximum length of a cell's text in a row, which travels in two assignments.
+const MAX_TEXT_CHARS: usize = 400;
+
+/// Returns the copies that give `fork` the volumes of a preview. All volumes of a provider are placed in one zone, so
+/// that a single node can run the whole application.
+pub fn plan(source: ClusterId, fork: ClusterId, volumes: &[PreviewVolume]) -> Vec<VolumeCopy> {
+    let to_copy = |(index, volume): (usize, &PreviewVolume)| {
+        let first = volumes.iter().find(|other| other.provider == volume.provider).unwrap_or(volume);
+        VolumeCopy {
+            source,
+            claim: shorten(&volume.claim),
+            volume_id: shorten(&volume.volume_id),
+            provider: shorten(&volume.provider),
+            zone: shorten(&first.zone),
+            size_bytes: volume.size_bytes,
+            is_block: volume.is_block,
+            snapshot_token: volume.snapshot_id.is_none().then(|| format!("fork-{fork}-{index}")),
+            snapshot_id: volume.snapshot_id.as_deref().map(shorten),
+            problem: None,
+        }
+    };
+    volumes.iter().take(MAX_COPIES).enumerate().map(to_copy).collect()
+}
+
+fn shorten(text: &str) -> String {
+    text.chars().filter(|character| *character != '\0').take(MAX_TEXT_CHARS).collect()
+}
+
+/// Adds the cost of its new volumes to a preview.
+pub async fn add_costs(
+    state: &LifecycleState,
+    organization: OrgId,
+    preview: &mut RestorePreview,
+) -> Result<(), DbError> {
+    if preview.volumes.is_empty() {
+        return Ok(());
+    }
+
+    let now = state.now();
+    let prices = state.db.current_prices(organization, now).await?;
+    let accounts = accounts::load(state, organization).await?;
+    for volume in &mut preview.volumes {
+        let price = prices.volume_gib_hour.filter(|_| accounts.is_billed(&volume.provider, now));
+        volume.hourly_cost = price.map(|per_gib| per_gib * volume.size_bytes as f64 / f64::from(1 << 30));
+    }
+    let has_cost = preview.volumes.iter().any(|volume| volume.hourly_cost.is_some());
+    preview.currency = has_cost.then_some(prices.currency);
+    Ok(())
+}
+
+/// Returns the copies for the assignment of `cluster`.
+pub(super) async fn directives(state: &LifecycleState, cluster: ClusterId) -> Result<VolumeCopies, DbError> {
+    let mut copies = VolumeCopies::default();
+    for row in state.db.volume_copies_of(cluster).await? {
+        if row.fork == cluster {
+            copies.incoming = row.copies;
+            continue;
+        }
+        // The source's assignment must not change with the progress, because its generation does not.
+        copies.outgoing.extend(row.copies.into_iter().map(|copy| match copy.snapshot_token {
+            Some(_) => VolumeCopy { snapshot_id: None, problem: None, ..copy },
+            None => copy,
+        }));
+    }
+    Ok(copies)
+}
+
+/// Follows the copies of each fork in a task of its own, so that a slow cluster delays no other. Never returns.
+pub(crate) async fn run(state: Arc<LifecycleState>) {
+    let mut changes = state.feed.subscribe(Topic::Clusters);
+    // Dropping the set ends the tasks when the lease is lost.
+    let mut tasks = JoinSet::new();
+    let mut active: HashMap<ClusterId, AbortHandle> = HashMap::new();
+    loop {
+        while tasks.try_join_next().is_some() {}
+        active.retain(|_, task| !task.is_finished());
+        let rows = state.db.all_volume_copies().await.unwrap_or_else(|error| {
+            tracing::warn!(error = %base_error::chain(&error), "failed to list the copies of volumes");
+            Vec::new()
+        });
+        for fork in rows.into_iter().map(|row| row.fork) {
+            let work = || base_telemetry::in_cluster(fork, follow(state.clone(), fork));
+            active.entry(fork).or_insert_with(|| tasks.spawn(work()));
+        }
+        let _ = tokio::time::timeout(SEARCH_INTERVAL, changes.changed()).await;
+    }
+}
+
+async fn follow(state: Arc<LifecycleState>, fork: ClusterId) {
+    let mut delays = STEP_BACKOFF.delays();
+    let mut reported = None;
+    loop {
+        match step(&state, fork, reported.as_ref()).await {
+            Ok(None) => return,
+            Ok(progress) if progress == reported => {}
+            Ok(progress) => {
+                reported = progress;
+                delays.reset();
+            }
+            Err(error) => {
+                tracing::warn!(error = %base_error::chain(&error), "failed to copy volumes; will retry")
+            }
+        }
+        tokio::time::sleep(delays.next_delay()).await;
+    }
+}
+
+/// Takes one step, and returns the progress that the operation shows. `None` means that the copies have ended.
+async fn step(
+    state: &LifecycleState,
+    fork: ClusterId,
+    reported: Option<&OperationProgress>,
+) -> Result<Option<OperationProgress>, DbError> {
+    let rows = state.db.volume_copies_of(fork).await?;
+    let Some(mut row) = rows.into_iter().find(|row| row.fork == fork) else { return Ok(None) };
+
+    let mut progress = advance(state, &mut row).await?;
+    let age = state.time.clock.confirmed_time().duration_since(row.created_at);
+    if progress.state == OperationState::Running && age.as_hours() >= MAX_COPY_HOURS {
+        progress = failed(&format!("gave up after {MAX_COPY_HOURS} hours of {}", progress.message));
+    }
+
+    if reported != Some(&progress) {
+        state.db.update_operation(volume_copy_operation(fork), &progress, state.now()).await?;
+        state.changes.notify();
+    }
+    if progress.state == OperationState::Running {
+        return Ok(Some(progress));
+    }
+
+    state.db.delete_volume_copies(&row).await?;
+    state.changes.notify();
+    Ok(None)
+}
+
+fn failed(reason: &str) -> OperationProgress {
+    let message =
+        format!("{reason}; claims without their copy stay Pending, so delete the fork and fork again");
+    OperationProgress { state: OperationState::Failed, percent: 0, message }
+}
+
+/// Grants the snapshots that have become ready, and returns the progress of all copies.
+async fn advance(state: &LifecycleState, row: &mut VolumeCopiesRow) -> Result<OperationProgress, DbError> {
+    let Some(fork) = live_cluster(state, row.fork).await? else { return Ok(failed("the fork was deleted")) };
+    let source = live_cluster(state, row.source).await?;
+
+    // The source's snapshots are checked until the end, because one that it has lost is taken again.
+    let mut waiting_reason = None;
+    let mut snapshots = Vec::new();
+    if let Some(source) = &source {
+        match query(state, source, &row.copies).await {
+            Ok(response) => snapshots = response,
+            Err(reason) => waiting_reason = Some(format!("the source does not respond: {reason}")),
+        }
+        let before = row.copies.clone();
+        row.copies.iter_mut().zip(&snapshots).for_each(|(copy, snapshot)| record_snapshot(copy, snapshot));
+        if row.copies != before {
+            state.db.update_volume_copies(row).await?;
+            state.changes.notify();
+        }
+    }
+
+    // A fork that is still being filled has no claims yet, which would look like the end.
+    let mut volumes = vec![CopyProgress::Pending { problem: None }; row.copies.len()];
+    if fork.state == ClusterState::Ready {
+        match query(state, &fork, &row.copies).await {
+            Ok(response) => volumes = response,
+            Err(reason) => waiting_reason = Some(format!("the fork does not respond: {reason}")),
+        }
+    }
+
+    // A deleted source keeps its snapshots until its purge.
+    let is_purged = source.is_none() && state.db.cluster_row(row.source).await?.is_none();
+    let is_lost = |index: usize| {
+        snapshots.get(index) == Some(&CopyProgress::VolumeGone)
+            || is_purged
+            || (source.is_none() && row.copies[index].snapshot_id.is_none())
+    };
+    Ok(summarize(&row.copies, &volumes, is_lost, waiting_reason))
+}
+
+/// Returns `None` for a cluster that is deleted or purged.
+async fn live_cluster(state: &LifecycleState, id: ClusterId) -> Result<Option<Cluster>, DbError> {
+    let cluster = state.db.cluster_row(id).await?.map(|row| row.cluster);
+    Ok(cluster.filter(|cluster| !matches!(cluster.state, ClusterState::Deleting | ClusterState::Deleted)))
+}
+
+/// Returns the progress of each copy in `cluster`, or a reason for the tenant.
+async fn query(
+    state: &LifecycleState,
+    cluster: &Cluster,
+    copies: &[VolumeCopy],
+) -> Result<Vec<CopyProgress>, String> {
+    let query = VolumeCopyQuery { copies: copies.to_vec() };
+    match cell_calls::query(state, cluster, &query).await {
+        Ok(response) if response.len() == copies.len() => Ok(response),
+        Ok(_) => Err("its cell has sent an invalid response".to_owned()),
+        Err(error) => Err(shorten(&ApiError::response_parts(&error).2)),
+    }
+}
+
+fn record_snapshot(copy: &mut VolumeCopy, snapshot: &CopyProgress) {
+    // The user has chosen an earlier snapshot, so no other may take its place.
+    if copy.snapshot_token.is_none() {
+        return;
+    }
+    (copy.snapshot_id, copy.problem) = match snapshot {
+        CopyProgress::SnapshotReady { id } => (Some(shorten(id)), None),
+        // A message that differs in each attempt must not cause a new assignment each time.
+        CopyProgress::Pending { problem } => {
+            (None, problem.as_deref().map(|problem| copy.problem.clone().unwrap_or_else(|| shorten(problem))))
+        }
+        CopyProgress::VolumeGone | CopyProgress::Finished => (None, None),
+    };
+}
+
+/// Describes the copies as one operation. It fails only when no copy is left that can still succeed.
+fn summarize(
+    copies: &[VolumeCopy],
+    volumes: &[CopyProgress],
+    is_lost: impl Fn(usize) -> bool,
+    waiting_reason: Option<String>,
+) -> OperationProgress {
+    let total = copies.len();
+    let unfinished = (0..total).filter(|index| volumes[*index] != CopyProgress::Finished);
+    let (lost, pending): (Vec<usize>, Vec<usize>) = unfinished.partition(|index| is_lost(*index));
+    if pending.is_empty() {
+        return match lost.first() {
+            Some(index) => {
+                failed(&format!("the source no longer has the data of claim {}", copies[*index].claim))
+            }
+            None => OperationProgress::done(format!("volumes copied: {total}")),
+        };
+    }
+
+    let problem_of = |index: &usize| {
+        let CopyProgress::Pending { problem } = &volumes[*index] else { return None };
+        let problem = copies[*index].problem.as_ref().or(problem.as_ref())?;
+        Some(format!("claim {}: {}", copies[*index].claim, shorten(problem)))
+    };
+    let snapshots = copies.iter().filter(|copy| copy.snapshot_id.is_some()).count();
+    let finished = total - pending.len() - lost.len();
+    let message = match pending.iter().find_map(problem_of).or(waiting_reason) {
+        Some(reason) => format!("waiting: {reason}"),
+        None if snapshots < total => format!("taking snapshots: {snapshots} of {total} are ready"),
+        None => format!("creating volumes: {finished} of {total} are ready"),
+    };
+    OperationProgress::running(u8::try_from((snapshots + finished) * 50 / total).unwrap_or(u8::MAX), message)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn volume(claim: &str, zone: &str, snapshot_id: Option<&str>) -> PreviewVolume {
+        PreviewVolume {
+            claim: claim.to_owned(),
+            volume_id: format!("vol-{claim}"),
+            provider: "aws".to_owned(),
+            zone: zone.to_owned(),
+            size_bytes: 1 << 30,
+            is_block: false,
+            snapshot_id: snapshot_id.map(str::to_owned),
+            snapshot_time: None,
+            hourly_cost: None,
+        }
+    }
+
+    fn copies() -> Vec<VolumeCopy> {
+        let volumes = [volume("new", "a", None), volume("old", "b", Some("snap-old"))];
+        plan(ClusterId::generate(), ClusterId::generate(), &volumes)
+    }
+
+    #[test]
+    fn copies_share_a_zone_and_a_chosen_snapshot_is_never_replaced() {
+        let mut copies = copies();
+        assert!(copies.iter().all(|copy| copy.zone == "a"));
+        let token = copies[0].snapshot_token.as_deref().unwrap();
+        assert!(token.parse::<cloud_interface::ClientToken>().is_ok(), "{token}");
+
+        let ready = CopyProgress::SnapshotReady { id: "snap-other".to_owned() };
+        copies.iter_mut().for_each(|copy| record_snapshot(copy, &ready));
+        let actual: Vec<_> = copies.iter().map(|copy| copy.snapshot_id.as_deref()).collect();
+        assert_eq!(actual, [Some("snap-other"), Some("snap-old")]);
+    }
+
+    #[test]
+    fn the_operation_ends_only_when_no_copy_can_make_progress() {
+        use CopyProgress::Finished;
+        use OperationState::{Failed, Running, Succeeded};
+
+        let pending = |problem: Option<&str>| CopyProgress::Pending { problem: problem.map(str::to_owned) };
+        for (volumes, lost, state, message) in [
+            ([pending(None), pending(None)], None, Running, "taking snapshots: 1 of 2"),
+            ([Finished, pending(Some("no quota"))], None, Running, "waiting: claim old: no quota"),
+            ([pending(None), pending(None)], Some(0), Running, "taking snapshots"),
+            ([pending(None), Finished], Some(0), Failed, "the source no longer has the data of claim new"),
+            ([Finished, Finished], Some(0), Succeeded, "volumes copied: 2"),
+        ] {
+            let actual = summarize(&copies(), &volumes, |index| Some(index) == lost, None);
+            assert!(actual.state == state && actual.message.starts_with(message), "{actual:?}");
+        }
+    }
+}

@@ -1,0 +1,88 @@
+//! Tests the settings with which a fork starts, and the end of its copies, with a fake cell.
+
+use base_ids::ClusterId;
+use base_net::pki::Ca;
+use dev_fake_cell::FakeResponse;
+use fleet_model::version::FORMAT_0_2;
+use manager_db::{DatabaseUrl, sql};
+use serde_json::{Value, json};
+
+use super::cloud::WAIT;
+use super::isolation::FakeFleet;
+
+/// Starts a fleet with the cluster `source`.
+async fn start(dir: &tempfile::TempDir) -> (FakeFleet, ClusterId) {
+    let database = DatabaseUrl::Sqlite(dir.path().join("manager.db"));
+    let fleet = FakeFleet::start(database, Ca::generate("fleet").unwrap()).await;
+    fleet.harness.organization("red").await;
+    let (_, cell) = fleet.add_cell("shared", false).await;
+    for method in ["VerifyRestorePoint", "RestoreCluster"] {
+        cell.set_response(method, FakeResponse::Empty);
+    }
+    let source = fleet.create("source").await;
+    (fleet, source)
+}
+
+fn fork_request(name: &str, source: &str, mut fields: Value) -> Option<Value> {
+    fields["name"] = json!(name);
+    fields["source"] = json!(source);
+    Some(fields)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn each_fork_is_confined_anew_and_takes_no_snapshots() {
+    let dir = tempfile::tempdir().unwrap();
+    let (fleet, _) = start(&dir).await;
+    let state = &fleet.harness.manager.state;
+    let schedule = || Some(json!({"volume_snapshots": {"interval_seconds": 3600}}));
+    fleet.send("PATCH", "/clusters/source/settings", schedule()).await.expect_status(200);
+
+    for (name, source, fields, expected) in [
+        ("closed", "source", json!({"run_jobs": true}), (true, true, None)),
+        (
+            "open",
+            "closed",
+            json!({"allow_outbound": true, "time_to_live_seconds": 600}),
+            (false, true, Some(600)),
+        ),
+        ("public", "open", json!({"allow_public_load_balancers": true}), (true, false, None)),
+    ] {
+        fleet.send("POST", "/forks", fork_request(name, source, fields)).await.expect_status(201);
+        let id = fleet.send("GET", &format!("/clusters/{name}"), None).await.text("id").parse().unwrap();
+        let settings = state.db.cluster_row(id).await.unwrap().unwrap().cluster.spec.settings;
+        let confinement = settings.confinement;
+        assert_eq!(
+            (confinement.block_outbound, confinement.internal_load_balancers, settings.time_to_live_seconds),
+            expected
+        );
+        assert_eq!(settings.volume_snapshots, Default::default());
+    }
+    for invalid in [json!({"nodes": 1001}), json!({"time_to_live_seconds": 1})] {
+        fleet.send("POST", "/forks", fork_request("invalid", "source", invalid)).await.expect_status(400);
+    }
+
+    // A cell of release 0.1.0 would ignore all of these.
+    state.db.run(sql("UPDATE fleet_settings SET data_format = $1").bind(FORMAT_0_2 - 1)).await.unwrap();
+    manager_core::settings::reload(state).await.unwrap();
+    fleet.send("POST", "/forks", fork_request("early", "source", json!({}))).await.expect_status(409);
+    let restore = Some(json!({"point": "latest", "with_volumes": true}));
+    fleet.send("POST", "/clusters/source/restore", restore).await.expect_status(409);
+    let refusal = fleet.send("PATCH", "/clusters/closed/settings", schedule()).await;
+    assert!(refusal.text("detail").contains("fleet finalize"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_source_is_told_when_a_fork_is_purged_during_its_copy() {
+    let dir = tempfile::tempdir().unwrap();
+    let (fleet, source) = start(&dir).await;
+    let db = &fleet.harness.manager.state.db;
+    let generation = async || db.cluster_row(source).await.unwrap().unwrap().generation;
+    let before = generation().await;
+
+    let insert =
+        sql("INSERT INTO volume_copies (fork_id, source_id, created_ms, copies) VALUES ($1, $2, 0, '[]')");
+    db.run(insert.bind(ClusterId::generate()).bind(source)).await.unwrap();
+    fleet.create("wakes-the-loop").await;
+    WAIT.assert("the copy has ended", async || db.all_volume_copies().await.unwrap().is_empty()).await;
+    assert!(generation().await > before);
+}

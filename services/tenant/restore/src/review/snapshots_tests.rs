@@ -1,0 +1,172 @@
+//! Tests of the claims that get new volumes from snapshots.
+
+use serde_json::{Value as Json, json};
+use store_mvcc::StoredValue;
+
+use super::tests::{CLAIM, NOW, VOLUME, claim, object, volume, warnings, with};
+use super::*;
+use crate::tests::{applied, cluster, key, owned_by};
+use crate::{fork, new_entry, restore, undelete};
+
+const POD: &str = "pods a/db";
+
+fn with_volumes() -> RestoreOptions {
+    RestoreOptions { with_volumes: true, ..RestoreOptions::default() }
+}
+
+fn cloud_volume() -> Json {
+    volume("csi", json!({"driver": "disk.roadstead.dev", "volumeHandle": "vol-1", "fsType": "xfs"}))
+}
+
+fn ledger_entry(id: &str, resource: Json, hour: u8) -> (String, Json) {
+    let created_at = format!("2026-01-01T{hour:02}:00:00Z");
+    let entry = json!({"provider": "aws", "resource": resource, "phase": {"created": {"id": id}}, "createdAt": created_at});
+    (id.to_owned(), entry)
+}
+
+fn disk() -> (String, Json) {
+    ledger_entry("vol-1", json!({"volume": {"zone": "a", "sizeBytes": 7}}), 0)
+}
+
+fn snapshot(hour: u8, changes: Json) -> (String, Json) {
+    let mut origin =
+        json!({"reason": "scheduled", "volumeId": "vol-1", "claim": "a/data", "zone": "a", "isReady": true});
+    origin.as_object_mut().unwrap().extend(changes.as_object().unwrap().clone());
+    ledger_entry(&format!("snap-{hour}"), json!({"snapshot": {"sizeBytes": 7, "origin": origin}}), hour)
+}
+
+fn ready(hour: u8) -> (String, Json) {
+    snapshot(hour, json!({}))
+}
+
+fn with_ledger(mut entries: EntryMap, ledger: &[(String, Json)]) -> EntryMap {
+    for (id, body) in ledger {
+        let value = StoredValue { body: body.to_string().into(), ..StoredValue::default() };
+        let entry = new_entry(StoreKey::new("_cloud", format!("entry/{id}")), value);
+        entries.insert(entry.key.clone(), entry);
+    }
+    entries
+}
+
+/// Returns a cluster with a bound claim and a StatefulSet's pod that uses it.
+fn database(ledger: &[(String, Json)]) -> EntryMap {
+    let volumes = json!([{"persistentVolumeClaim": {"claimName": "data"}}]);
+    let pod = with(&owned_by("statefulsets a/db"), &[("spec", json!({"nodeName": "n", "volumes": volumes}))]);
+    with_ledger(
+        cluster(&[(CLAIM, claim()), (VOLUME, cloud_volume()), (POD, pod), ("statefulsets a/db", json!({}))]),
+        ledger,
+    )
+}
+
+fn snapshot_ids(volumes: &[PlannedVolume]) -> Vec<&str> {
+    volumes.iter().map(|volume| volume.snapshot.as_ref().map_or("none", |snapshot| &snapshot.id)).collect()
+}
+
+/// Returns the value of an annotation of the claim, after checking that nothing else can provision it.
+fn source_of_claim(entries: &EntryMap, name: &str) -> String {
+    let claim = object(entries, CLAIM);
+    assert_eq!(str_at(&claim, "spec.volumeName"), format!("pvc-{}", claim.uid()));
+    assert_eq!(claim.annotation("pv.kubernetes.io/bind-completed"), None);
+    claim.annotation(&format!("disk.roadstead.dev/{name}")).unwrap_or_default().to_owned()
+}
+
+#[test]
+fn a_restore_and_a_fork_use_the_latest_earlier_snapshot_that_is_ready() {
+    let both = vec![ready(1), ready(2)];
+    for (then, now, expected) in [
+        (both.clone(), vec![ready(1), ready(2), ready(3)], "snap-2"),
+        (both.clone(), vec![ready(1)], "snap-1"),
+        (vec![ready(1), snapshot(2, json!({"isReady": false}))], both.clone(), "snap-2"),
+        (both.clone(), vec![ready(1), snapshot(2, json!({"isReady": false}))], "snap-1"),
+        (both.clone(), vec![ready(1), snapshot(2, json!({"reason": "fork"}))], "snap-1"),
+        (both.clone(), vec![ready(1), snapshot(2, json!({"claim": "b/data"}))], "snap-1"),
+        (both, vec![ready(1), snapshot(2, json!({"volumeId": "vol-2"}))], "snap-1"),
+        (vec![], vec![ready(3)], "none"),
+    ] {
+        let past = with_ledger(database(&[disk()]), &then);
+        let current = with_ledger(database(&[disk()]), &now);
+        assert_eq!(
+            snapshot_ids(&restore(&current, &past, with_volumes(), NOW).volumes),
+            [expected],
+            "{now:?}"
+        );
+
+        let mut volumes = fork(&EntryMap::new(), &past, with_volumes(), NOW).volumes;
+        choose_earlier_snapshots(&mut volumes, &current, &past);
+        assert_eq!(snapshot_ids(&volumes), [expected], "{now:?}");
+    }
+}
+
+#[test]
+fn a_restore_keeps_the_replaced_volume_wherever_it_is_interrupted() {
+    let state = database(&[disk(), ready(1)]);
+    let plan = restore(&state, &state, with_volumes(), NOW);
+    let expected =
+        format!("VolumeFromSnapshot: {CLAIM}; VolumeReplaced: {VOLUME} (vol-1); PodRestarted: {POD}");
+    assert_eq!(warnings(&plan), expected);
+
+    let policy = |entries: &EntryMap| {
+        str_at(&object(entries, VOLUME), "spec.persistentVolumeReclaimPolicy").to_owned()
+    };
+    for last in (0..plan.ops.len()).filter(|last| !plan.inseparable.contains(plan.ops[*last].key())) {
+        let partial = applied(state.clone(), &plan.ops[..=last]);
+        let is_released = object(&partial, CLAIM).uid() != object(&state, CLAIM).uid();
+        assert!(!is_released || policy(&partial) == "Retain");
+
+        let after = applied(partial.clone(), &restore(&partial, &state, with_volumes(), NOW).ops);
+        assert_eq!(
+            [source_of_claim(&after, "from-snapshot"), source_of_claim(&after, "fs-type")],
+            ["snap-1", "xfs"]
+        );
+        assert_eq!(policy(&after), "Retain");
+        assert!(!after.contains_key(&key(POD)));
+    }
+}
+
+#[test]
+fn undoing_a_restore_returns_the_pod_to_the_previous_volume() {
+    let past = database(&[disk()]);
+    let mut current = past.clone();
+    let rebound = with(&claim(), &[("spec.volumeName", json!("new"))]);
+    current.extend(cluster(&[(CLAIM, rebound)]));
+
+    let after = applied(current.clone(), &restore(&current, &past, RestoreOptions::default(), NOW).ops);
+    assert_eq!(str_at(&object(&after, CLAIM), "spec.volumeName"), "v");
+    assert!(!after.contains_key(&key(POD)));
+}
+
+#[test]
+fn a_deleted_volume_comes_back_from_its_last_snapshot() {
+    let past = database(&[disk(), ready(1)]);
+    let current = with_ledger(EntryMap::new(), &[ready(1), snapshot(2, json!({"reason": "beforeDeletion"}))]);
+    // Consent to empty volumes must not waste a snapshot.
+    let options = RestoreOptions { replace_lost_volumes: true, ..RestoreOptions::default() };
+
+    for plan in [
+        undelete(&current, &past, &key("namespaces a"), options, NOW).unwrap(),
+        restore(&current, &past, options, NOW),
+    ] {
+        let after = applied(current.clone(), &plan.ops);
+        assert_eq!(warnings(&plan), format!("VolumeFromSnapshot: {CLAIM}"));
+        assert_eq!(source_of_claim(&after, "from-snapshot"), "snap-2");
+        assert!(!after.contains_key(&key(VOLUME)));
+    }
+}
+
+#[test]
+fn a_fork_copies_only_the_volumes_that_its_source_owns() {
+    let retained = with(&cloud_volume(), &[("spec.persistentVolumeReclaimPolicy", json!("Retain"))]);
+    let objects = cluster(&[(CLAIM, claim()), (VOLUME, retained)]);
+
+    let plan = fork(&EntryMap::new(), &with_ledger(objects.clone(), &[disk()]), with_volumes(), NOW);
+    let after = applied(EntryMap::new(), &plan.ops);
+    assert_eq!(
+        [source_of_claim(&after, "copy-of"), source_of_claim(&after, "reclaim-policy")],
+        ["vol-1", "Delete"]
+    );
+    assert_eq!((plan.lost_volumes, plan.volumes[0].size_bytes), (0, 7));
+    assert!(!after.contains_key(&key(VOLUME)), "the fork has no object that names the source's volume");
+
+    let plan = fork(&EntryMap::new(), &objects, with_volumes(), NOW);
+    assert_eq!((plan.lost_volumes, plan.volumes.len()), (1, 0));
+}

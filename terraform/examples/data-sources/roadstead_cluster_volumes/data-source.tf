@@ -1,0 +1,3 @@
+data "roadstead_cluster_volumes" "example" {
+  cluster = roadstead_cluster.shop.id
+}
