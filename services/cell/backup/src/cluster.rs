@@ -24,6 +24,8 @@ pub trait OpenCluster: Send + Sync {
     fn share(&self) -> &TenantShare;
     /// Returns the plan's limit on the size of the cluster's backup.
     fn max_backup_bytes(&self) -> u64;
+    /// Returns the limit on the total size of the cluster's volumes and snapshots, if it has one.
+    fn volume_quota_gib(&self) -> Option<u32>;
     /// Returns true if the cluster is quarantined, so that its objects must not be interpreted.
     fn is_store_only(&self) -> bool;
     fn is_manually_hibernated(&self) -> bool;

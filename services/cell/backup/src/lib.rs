@@ -175,6 +175,10 @@ pub enum RestoreError {
         "these claims have no snapshot from before that point: {0}; choose a later point, or leave the volumes out"
     )]
     NoSnapshot(String),
+    #[error(
+        "the new volumes or snapshots need {needed_gib} GiB, but only {free_gib} GiB of the cluster's quota for volume_gib are free; delete volumes or snapshots, or ask the operator for a larger plan"
+    )]
+    OverVolumeQuota { needed_gib: u64, free_gib: u64 },
     #[error("volumes can be copied only from a cluster that is running on its cells")]
     SourceNotRunning,
     #[error("the backup does not contain the cluster's keys, so it can only be used for a fork")]
@@ -227,6 +231,7 @@ impl RestoreError {
             | Self::TimedOut
             | Self::TooLargeToFork
             | Self::NoSnapshot(_)
+            | Self::OverVolumeQuota { .. }
             | Self::SourceNotRunning
             | Self::NoKeys
             | Self::Hibernated => false,

@@ -39,7 +39,7 @@ pub(crate) async fn preview(
             return Err(RestoreError::Hibernated);
         }
         takes_snapshots = *point == RestoreTarget::Latest;
-        source_space = (!takes_snapshots).then(|| source.group().space().clone());
+        source_space = Some(source.group().space().clone());
     }
 
     let (kind, space, past_state) = match query.action {
@@ -69,16 +69,25 @@ pub(crate) async fn preview(
 
     let now = backups.clock.now();
     let admission = hosted.and_then(|hosted| hosted.plane().registry().applied_admission_settings());
+    let volume_quota_gib = hosted.and_then(OpenCluster::volume_quota_gib);
     let plan = move || {
         let mut plan = restore::plan(&kind, choices, &space, &past_state, now)?;
         plan.check_pod_security(&base_fair_cpu::without_permit(|| space.entries()), admission.as_deref());
-        if let Some(source) = source_space {
-            let entries = base_fair_cpu::without_permit(|| source.entries());
-            tenant_restore::choose_earlier_snapshots(&mut plan.volumes, &entries, &past_state.entries);
-        }
+        let volumes = match source_space {
+            Some(source) if takes_snapshots => {
+                restore::require_volume_quota(&plan, &source, volume_quota_gib)
+            }
+            Some(source) => {
+                let entries = base_fair_cpu::without_permit(|| source.entries());
+                tenant_restore::choose_earlier_snapshots(&mut plan.volumes, &entries, &past_state.entries);
+                restore::require_snapshots(&plan)
+            }
+            None if choices.with_volumes => restore::require_snapshots(&plan)
+                .and_then(|()| restore::require_volume_quota(&plan, &space, volume_quota_gib)),
+            None => Ok(()),
+        };
 
-        let snapshots = if takes_snapshots { Ok(()) } else { restore::require_snapshots(&plan) };
-        let preview = snapshots.and(check_quota(&kind, &space, &plan)).map(|()| describe(plan, &past_state));
+        let preview = volumes.and(check_quota(&kind, &space, &plan)).map(|()| describe(plan, &past_state));
         base_fair_cpu::without_permit(|| drop(past_state));
         preview
     };

@@ -482,13 +482,19 @@ async fn apply(
         let past_state = past_state.clone();
         let step = job.kind.job(hosted, job.has_begun());
         let choices = job.choices;
-        let plan = move || plan(&kind, choices, &space, &past_state, now);
+        // A job that has begun must end. A claim that gets no volume then says so in a condition.
+        let checks_volumes =
+            choices.with_volumes && !job.has_begun() && !matches!(kind, RestoreKind::Fork { .. });
+        let volume_quota_gib = hosted.volume_quota_gib();
+        let plan = move || {
+            let plan = plan(&kind, choices, &space, &past_state, now)?;
+            if checks_volumes {
+                require_snapshots(&plan)?;
+                require_volume_quota(&plan, &space, volume_quota_gib)?;
+            }
+            Ok::<_, RestoreError>(plan)
+        };
         let plan = backups.jobs.compute(&step, plan).await??;
-
-        // A job that has begun must end. A claim whose snapshot is gone by then says so in a condition.
-        if !job.has_begun() && !matches!(job.kind, RestoreKind::Fork { .. }) {
-            require_snapshots(&plan)?;
-        }
 
         job.rbac_withheld = plan.rbac_withheld as u64;
         // A resumed undelete does not see the claims that it has already written.
@@ -564,6 +570,25 @@ pub(crate) fn require_snapshots(plan: &RestorePlan) -> Result<(), RestoreError> 
         names += &format!(" and {} more", missing.len() - MAX_NAMED_CLAIMS);
     }
     if missing.is_empty() { Ok(()) } else { Err(RestoreError::NoSnapshot(names)) }
+}
+
+/// Rejects a plan whose new volumes, or snapshots of the same size, do not fit beside those that `space` has. Its pods
+/// would otherwise be stopped, and could not start again.
+pub(crate) fn require_volume_quota(
+    plan: &RestorePlan,
+    space: &KeySpace,
+    quota_gib: Option<u32>,
+) -> Result<(), RestoreError> {
+    let Some(quota_gib) = quota_gib else { return Ok(()) };
+    let used = tenant_restore::storage_bytes(&without_permit(|| space.entries()));
+    let free = (u64::from(quota_gib) << 30).saturating_sub(used);
+    let needed = plan.volumes.iter().map(|volume| volume.size_bytes).fold(0, u64::saturating_add);
+    match needed <= free {
+        true => Ok(()),
+        false => {
+            Err(RestoreError::OverVolumeQuota { needed_gib: needed.div_ceil(1 << 30), free_gib: free >> 30 })
+        }
+    }
 }
 
 /// Rejects a plan that exceeds the cluster's quota, or raises the quota if the job is allowed to.
@@ -757,6 +782,29 @@ mod tests {
             write_in_batches(&group, &|_, _| (), term, &mut job(operator_fork), plan, NOW).await.unwrap();
             assert_eq!(space.snapshot("things").entries.len(), 100);
             assert_eq!((space.quota() == default, space.alarms()), (fits, Default::default()));
+        }
+    }
+
+    #[tokio::test]
+    async fn new_volumes_must_fit_beside_the_replaced_ones() {
+        let (group, _) = cluster(KeySpaceLimits::DEFAULT);
+        let entry =
+            br#"{"resource": {"volume": {"sizeBytes": 2147483648}}, "phase": {"created": {"id": "v"}}}"#;
+        let ops = vec![put_op(&StoreKey::new("_cloud", "entry/v"), entry.to_vec())];
+        group.write(WriteCommand { ops, ..WriteCommand::default() }).await.unwrap();
+        let volume = tenant_restore::PlannedVolume {
+            claim: "a/data".to_owned(),
+            volume_id: "v".to_owned(),
+            provider: "aws".to_owned(),
+            zone: "a".to_owned(),
+            size_bytes: 2 << 30,
+            is_block: false,
+            snapshot: None,
+        };
+        let plan = RestorePlan { volumes: vec![volume], ..RestorePlan::default() };
+
+        for (quota_gib, fits) in [(None, true), (Some(4), true), (Some(3), false), (Some(1), false)] {
+            assert_eq!(require_volume_quota(&plan, group.space(), quota_gib).is_ok(), fits, "{quota_gib:?}");
         }
     }
 

@@ -61,6 +61,9 @@ impl OpenCluster for TestCluster {
     fn is_store_only(&self) -> bool {
         false
     }
+    fn volume_quota_gib(&self) -> Option<u32> {
+        None
+    }
     fn is_manually_hibernated(&self) -> bool {
         false
     }

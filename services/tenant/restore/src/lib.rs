@@ -32,7 +32,7 @@ use store_mvcc::{
 };
 
 pub use deletions::{DeletionStart, DeletionTracker};
-pub use review::{PlannedSnapshot, PlannedVolume, choose_earlier_snapshots};
+pub use review::{PlannedSnapshot, PlannedVolume, choose_earlier_snapshots, storage_bytes};
 pub use rules::{is_backed_up, is_essential, is_internal, is_viewable};
 pub use undelete::{
     UndeleteError, check_undelete, finish_undelete, is_live, object_key, resource_of, undelete,
@@ -222,6 +222,13 @@ fn entries_of<'a>(
     let first = StoreKey::new(collection, "");
     let collection = first.collection.clone();
     entries.range(first..).map(|(_, entry)| entry).take_while(move |entry| entry.key.collection == collection)
+}
+
+/// Returns the claims that `pod` uses, as `namespace/name`.
+fn claims_of(pod: &Document) -> Vec<String> {
+    let volumes = pod.get_array("spec.volumes").iter();
+    let names = volumes.filter_map(|volume| volume["persistentVolumeClaim"]["claimName"].as_str());
+    names.map(|name| format!("{}/{name}", pod.namespace())).collect()
 }
 
 fn join_names<'a>(keys: impl IntoIterator<Item = &'a StoreKey>) -> String {

@@ -115,7 +115,7 @@ pub fn check_undelete(current: &EntryMap, past: &EntryMap, root: &StoreKey) -> R
     }
 }
 
-/// Plans the writes that restore `root`, everything it contained or owned, and the claims of its pods. `past` is the
+/// Plans the writes that restore `root`, everything it contained or owned, and the claims of its workloads. `past` is the
 /// state just before its deletion began. Call [`check_undelete`] first.
 ///
 /// # Errors
@@ -155,7 +155,7 @@ fn plan_undelete(
     now: Timestamp,
 ) -> (RestorePlan, Option<StoreKey>) {
     let mut deleted = with_dependents(past, root);
-    deleted.extend(claims_of_pods(past, &deleted));
+    deleted.extend(claims_of_workloads(past, &deleted));
     let will_exist = |key: StoreKey| deleted.contains(&key) || current.contains_key(&key);
     let missing = deleted.iter().filter(|key| {
         pace();
@@ -247,19 +247,31 @@ fn reserve(
     taken
 }
 
-/// Returns the claims that the pods among `keys` used. Without them, a StatefulSet would start on new volumes.
-fn claims_of_pods<'a>(past: &'a EntryMap, keys: &BTreeSet<&StoreKey>) -> Vec<&'a StoreKey> {
-    let pods = keys.iter().filter(|key| &*key.collection == "pods");
-    let mut names = BTreeSet::new();
-    for pod in pods.filter_map(|key| parse_document(past.get(key)?)) {
-        let volumes = pod.get_array("spec.volumes").iter();
-        let claims = volumes.filter_map(|volume| volume["persistentVolumeClaim"]["claimName"].as_str());
-        names.extend(claims.map(|claim| format!("{}/{claim}", pod.namespace())));
+/// Returns the claims that the pods among `keys` used, and those of the StatefulSets, which may have had no pods.
+/// Without them, a StatefulSet would start on new volumes.
+fn claims_of_workloads<'a>(past: &'a EntryMap, keys: &BTreeSet<&StoreKey>) -> Vec<&'a StoreKey> {
+    let objects = |collection: &'static str| {
+        let keys = keys.iter().filter(move |key| &*key.collection == collection);
+        keys.filter_map(|key| parse_document(past.get(key)?))
+    };
+    let used: BTreeSet<String> = objects("pods").flat_map(|pod| crate::claims_of(&pod)).collect();
+    let mut prefixes = BTreeSet::new();
+    for set in objects("statefulsets") {
+        let templates = set.get_array("spec.volumeClaimTemplates").iter();
+        let names = templates.filter_map(|template| template["metadata"]["name"].as_str());
+        prefixes.extend(names.map(|name| format!("{}/{name}-{}", set.namespace(), set.name())));
     }
 
-    let claims =
-        names.into_iter().filter_map(|name| past.get(&StoreKey::new("persistentvolumeclaims", name)));
-    claims.filter(|entry| is_live(entry)).map(|entry| &entry.key).collect()
+    let is_needed = |claim: &&std::sync::Arc<StoredEntry>| {
+        pace();
+        let is_of_set = claim
+            .key
+            .name
+            .rsplit_once('-')
+            .is_some_and(|(prefix, ordinal)| prefixes.contains(prefix) && ordinal.parse::<u32>().is_ok());
+        used.contains(&*claim.key.name) || (is_of_set && is_live(claim))
+    };
+    entries_of(past, "persistentvolumeclaims").filter(is_needed).map(|claim| &claim.key).collect()
 }
 
 /// Returns `root` and everything that is deleted with it, except objects that were already being deleted.

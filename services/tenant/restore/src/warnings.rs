@@ -33,6 +33,8 @@ pub enum WarningReason {
     VolumeReplaced,
     VolumeStateUnknown,
     ClaimKept,
+    SnapshotNotUsed,
+    ClaimDeletionCanceled,
     UnclaimedVolumeLost,
     SnapshotLost,
     VolumeNotShared,
@@ -97,7 +99,7 @@ impl WarningReason {
             }
             Self::VolumeTaken => "The volumes of these claims now belong to other claims.",
             Self::VolumeNotForked => {
-                "The fork does not get the data of these claims. Only cloud volumes can be copied, with --with-volumes."
+                "The fork does not get the data of these claims. Only cloud volumes that are ready can be copied, with --with-volumes."
             }
             Self::VolumeFromSnapshot => {
                 "These claims get new volumes from snapshots, without the writes since. A snapshot is crash-consistent \
@@ -114,6 +116,14 @@ impl WarningReason {
             Self::ClaimKept => {
                 "The data that these claims had is gone. They have been created again since, and keep their present \
                  volumes."
+            }
+            Self::SnapshotNotUsed => {
+                "These claims have been created again since, and keep their present volumes. A snapshot has their earlier \
+                 data. To get it instead, stop their workloads, delete the claims, and repeat this restore."
+            }
+            Self::ClaimDeletionCanceled => {
+                "These claims were being deleted while pods still used them. Their deletion is canceled, so that no pod \
+                 starts on an empty volume."
             }
             Self::UnclaimedVolumeLost => "These volumes come back as objects, but their storage was deleted.",
             Self::SnapshotLost => {

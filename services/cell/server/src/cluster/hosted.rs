@@ -216,6 +216,9 @@ impl OpenCluster for HostedCluster {
     fn is_store_only(&self) -> bool {
         self.store_only
     }
+    fn volume_quota_gib(&self) -> Option<u32> {
+        self.assignment.borrow().directives.limits.volume_gib
+    }
     fn is_manually_hibernated(&self) -> bool {
         self.assignment.borrow().hibernated.is_some()
     }

@@ -1,12 +1,13 @@
 //! Provisions the claims that a restore, an undelete or a fork has given the data of a snapshot.
 //!
 //! `tenant-restore` binds such a claim in advance to the name that its volume will have. No other provisioner, and no
-//! earlier release, can therefore give it an empty volume. Its annotations only say which snapshot is meant. Anyone
-//! who can write a claim can set them, so the ledger or the manager's grant must confirm that the data is this claim's.
+//! earlier release, can therefore give it an empty volume. Its annotations say which data it gets. Anyone who can write
+//! a claim can set them, so they count only if the claim's UID was derived from them. No user can choose a UID.
 
 use api_machinery::Document;
 use base_ids::ClusterId;
 use cloud_interface::{ClientToken, ResourceKind, VolumeSpec};
+use uuid::Uuid;
 
 use super::claims::{FILE_SYSTEMS, FS_TYPE, NewVolume, parameters_of, provisioning_failed};
 use super::objects::{bytes_at, str_at};
@@ -18,6 +19,8 @@ use crate::ledger::{LedgerEntry, LedgerPhase, LedgerResource};
 pub(super) const FROM_SNAPSHOT: &str = "disk.roadstead.dev/from-snapshot";
 /// Claim annotation in a fork: the ID of the source's volume.
 pub(super) const COPY_OF: &str = "disk.roadstead.dev/copy-of";
+/// Claim annotation: the namespace of the version 5 UUID that is the claim's UID. Its name is one of the two IDs above.
+const NONCE: &str = "disk.roadstead.dev/restore-nonce";
 /// Claim annotations: the file system and the reclaim policy of the volume whose data it gets.
 const PREVIOUS_FS_TYPE: &str = "disk.roadstead.dev/fs-type";
 const PREVIOUS_POLICY: &str = "disk.roadstead.dev/reclaim-policy";
@@ -35,7 +38,11 @@ struct SnapshotSource {
 
 /// Returns true if the claim waits for a volume from a snapshot. One that has lost its volume since does not.
 pub fn is_being_restored(claim: &Document) -> bool {
-    (claim.annotation(FROM_SNAPSHOT).is_some() || claim.annotation(COPY_OF).is_some())
+    let id = claim.annotation(FROM_SNAPSHOT).or(claim.annotation(COPY_OF));
+    let nonce = claim.annotation(NONCE).and_then(|nonce| Uuid::parse_str(nonce).ok());
+    let expected_uid = nonce.zip(id).map(|(nonce, id)| Uuid::new_v5(&nonce, id.as_bytes()).to_string());
+
+    expected_uid.as_deref() == Some(claim.uid())
         && str_at(claim, "spec.volumeName").strip_prefix("pvc-") == Some(claim.uid())
         && claim.annotation("pv.kubernetes.io/bind-completed").is_none()
         && !claim.is_deleting()

@@ -28,12 +28,13 @@ fn release(cluster: &TestCluster, volume: &str) {
 
 /// Writes a claim that is to get the data that the annotation `key` names. Returns the name of its PersistentVolume.
 fn restored_claim(cluster: &TestCluster, name: &str, key: &str, id: &str) -> String {
-    let metadata =
-        json!({"name": name, "namespace": "default", "annotations": {format!("{DRIVER}/{key}"): id}});
-    let spec = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Mi"}}});
-    let volume =
-        format!("pvc-{}", cluster.api.put(&CLAIMS, json!({"metadata": metadata, "spec": spec})).header.uid);
-    edit(cluster, &CLAIMS, name, |claim| claim["spec"]["volumeName"] = json!(volume));
+    let nonce = uuid::Uuid::new_v4();
+    let uid = uuid::Uuid::new_v5(&nonce, id.as_bytes());
+    let annotations = json!({format!("{DRIVER}/{key}"): id, format!("{DRIVER}/restore-nonce"): nonce});
+    let metadata = json!({"name": name, "namespace": "default", "uid": uid, "annotations": annotations});
+    let volume = format!("pvc-{uid}");
+    let spec = json!({"volumeName": volume, "accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Mi"}}});
+    cluster.api.put(&CLAIMS, json!({"metadata": metadata, "spec": spec}));
     volume
 }
 
@@ -86,6 +87,18 @@ async fn a_volume_is_deleted_only_after_its_last_snapshot_which_only_its_claim_g
     assert_eq!((ids_of(&cluster, ResourceKind::Volume).len(), last.len()), (0, 1));
 
     cluster.desired.send_modify(|desired| desired.volume_quota_gib = None);
+    // A user can write the same claim, except for its UID.
+    restored_claim(&cluster, "data", "from-snapshot", &last[0]);
+    let mut forged = cluster.api.read(&CLAIMS, "default", "data").unwrap();
+    cluster.api.remove(&CLAIMS, "default", "data");
+    let uid = uuid::Uuid::new_v4();
+    forged["metadata"]["uid"] = json!(uid);
+    forged["spec"]["volumeName"] = json!(format!("pvc-{uid}"));
+    cluster.api.put(&CLAIMS, forged);
+    run_for(&cluster, 5).await;
+    assert_eq!(ids_of(&cluster, ResourceKind::Volume).len(), 0);
+
+    cluster.api.remove(&CLAIMS, "default", "data");
     restored_claim(&cluster, "thief", "from-snapshot", &last[0]);
     let volume = restored_claim(&cluster, "data", "from-snapshot", &last[0]);
     run_for(&cluster, 5).await;

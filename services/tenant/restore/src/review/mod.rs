@@ -26,7 +26,7 @@ use base_fair_cpu::pace;
 use jiff::Timestamp;
 use store_mvcc::{EntryMap, StoreKey, StoredEntry};
 
-pub use self::snapshots::{PlannedSnapshot, PlannedVolume, choose_earlier_snapshots};
+pub use self::snapshots::{PlannedSnapshot, PlannedVolume, choose_earlier_snapshots, storage_bytes};
 use crate::warnings::WarningSet;
 use crate::{RestoreOptions, RestorePlan, entries_of, entry_from, parse_document};
 
@@ -55,6 +55,7 @@ pub(crate) struct Review<'a> {
 impl Review<'_> {
     /// Runs all checks, and returns the plan that `difference` makes from the repaired state.
     pub(crate) fn into_plan(mut self, difference: impl FnOnce(&EntryMap) -> RestorePlan) -> RestorePlan {
+        self.cancel_deletion_of_used_claims();
         self.confine_fork();
         let new_volumes = self.check_volumes();
         self.check_snapshots();

@@ -13,6 +13,7 @@ use base_fair_cpu::pace;
 use jiff::Timestamp;
 use serde_json::Value;
 use store_mvcc::{EntryMap, StoreKey};
+use uuid::Uuid;
 
 use super::volumes::{BIND_COMPLETED, CLAIMS, CLOUD_DRIVER, LEDGER, RECLAIM_POLICY, RETAIN, VOLUMES};
 use super::{Review, document_at, documents, str_at};
@@ -24,7 +25,8 @@ const FROM_SNAPSHOT: &str = "disk.roadstead.dev/from-snapshot";
 const COPY_OF: &str = "disk.roadstead.dev/copy-of";
 const FS_TYPE: &str = "disk.roadstead.dev/fs-type";
 const POLICY: &str = "disk.roadstead.dev/reclaim-policy";
-pub(super) const SOURCE_ANNOTATIONS: [&str; 4] = [FROM_SNAPSHOT, COPY_OF, FS_TYPE, POLICY];
+const NONCE: &str = "disk.roadstead.dev/restore-nonce";
+pub(super) const SOURCE_ANNOTATIONS: [&str; 5] = [FROM_SNAPSHOT, COPY_OF, FS_TYPE, POLICY, NONCE];
 
 /// A claim that gets a new volume with the data of an earlier one.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -65,6 +67,21 @@ fn created_entries(entries: &EntryMap) -> impl Iterator<Item = (String, Value)> 
     })
 }
 
+/// Returns the IDs of the volumes that the ledger's receipt lists as handed over.
+fn handed_over_ids(entries: &EntryMap) -> HashSet<String> {
+    let lines = entries_of(entries, LEDGER).filter(|stored| stored.key.name.starts_with("gone/"));
+    let lines = lines.filter_map(|stored| serde_json::from_slice::<Value>(&stored.value.body).ok());
+    lines.filter(|line| line["kind"] == "handed-over-volume").map(|line| text(&line["id"])).collect()
+}
+
+/// Returns the total size of a cluster's volumes and snapshots, as its quota counts it.
+pub fn storage_bytes(entries: &EntryMap) -> u64 {
+    let size_of = |entry: Value| {
+        ["volume", "snapshot"].into_iter().find_map(|kind| entry["resource"][kind]["sizeBytes"].as_u64())
+    };
+    created_entries(entries).filter_map(|(_, entry)| size_of(entry)).fold(0, u64::saturating_add)
+}
+
 fn text(value: &Value) -> String {
     value.as_str().unwrap_or_default().to_owned()
 }
@@ -77,6 +94,8 @@ impl SnapshotIndex {
     pub(super) fn read(current: &EntryMap, past: Option<&EntryMap>) -> SnapshotIndex {
         let earlier: Option<HashSet<String>> =
             past.map(|past| created_entries(past).map(|(id, _)| id).collect());
+        // The workload of such a volume runs elsewhere now, so a second copy needs a request for earlier data.
+        let handed_over = if past.is_none() { handed_over_ids(current) } else { HashSet::new() };
         let taken_at = |volume: &PlannedVolume| volume.snapshot.as_ref().map(|snapshot| snapshot.taken_at);
 
         let mut latest: HashMap<(String, String), PlannedVolume> = HashMap::new();
@@ -84,7 +103,9 @@ impl SnapshotIndex {
             let snapshot = &entry["resource"]["snapshot"];
             let origin = &snapshot["origin"];
             // A snapshot for a fork is deleted within moments, so no user can rely on it.
-            let is_usable = origin["isReady"] == true && origin["reason"] != "fork";
+            let is_usable = origin["isReady"] == true
+                && origin["reason"] != "fork"
+                && !handed_over.contains(&text(&origin["volumeId"]));
             if !is_usable || earlier.as_ref().is_some_and(|earlier| !earlier.contains(&id)) {
                 continue;
             }
@@ -179,6 +200,20 @@ impl Review<'_> {
         }
     }
 
+    /// Reports the claims that were still waiting for a snapshot in the source. A fork has no grant for it.
+    pub(super) fn report_claims_without_data(&mut self) {
+        let is_waiting = |claim: &Document| {
+            claim.annotation(NONCE).is_some() && claim.annotation(BIND_COMPLETED).is_none()
+        };
+        let claims = documents(entries_of(&self.desired, CLAIMS)).filter(|(_, claim)| is_waiting(claim));
+        for key in claims.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
+            self.warnings.add(WarningReason::VolumeNotForked, &key);
+            if self.options.replace_lost_volumes {
+                self.unbind(&key);
+            }
+        }
+    }
+
     /// Keeps a volume whose claim gets another one, until an admin deletes it.
     fn keep_replaced(&mut self, key: &StoreKey) {
         let Some(mut volume) = document_at(self.current, key).or_else(|| document_at(self.past, key)) else {
@@ -203,7 +238,6 @@ impl Review<'_> {
     ) {
         self.unbind(key);
         let Some(mut claim) = document_at(&self.desired, key) else { return };
-        claim.set("spec.volumeName", format!("pvc-{}", claim.uid()));
 
         let snapshot_id = planned.snapshot.as_ref().map_or("", |snapshot| &snapshot.id);
         // A fork's copies are deleted with it, however well the source's volumes are protected.
@@ -211,7 +245,18 @@ impl Review<'_> {
             true => ((COPY_OF, planned.volume_id.as_str()), "Delete"),
             false => ((FROM_SNAPSHOT, snapshot_id), str_at(past, RECLAIM_POLICY)),
         };
-        for (name, value) in [source, (POLICY, policy), (FS_TYPE, str_at(past, "spec.csi.fsType"))] {
+
+        // No user can choose a claim's UID, so this one proves that a plan has named the data.
+        let nonce = Uuid::new_v4();
+        let uid = Uuid::new_v5(&nonce, source.1.as_bytes());
+        claim.set("metadata.uid", uid.to_string());
+        claim.set("spec.volumeName", format!("pvc-{uid}"));
+        for (name, value) in [
+            source,
+            (NONCE, &nonce.to_string()),
+            (POLICY, policy),
+            (FS_TYPE, str_at(past, "spec.csi.fsType")),
+        ] {
             claim.object_mut("metadata.annotations").insert(name.to_owned(), value.into());
         }
 
@@ -239,14 +284,10 @@ impl Review<'_> {
         }
 
         for (key, pod) in documents(entries_of(self.current, "pods")) {
-            let mut claims = pod
-                .get_array("spec.volumes")
-                .iter()
-                .filter_map(|volume| volume["persistentVolumeClaim"]["claimName"].as_str());
             let is_running = !str_at(&pod, "spec.nodeName").is_empty()
                 && !matches!(str_at(&pod, "status.phase"), "Succeeded" | "Failed");
             if is_running
-                && claims.any(|claim| changed.contains(&format!("{}/{claim}", pod.namespace())))
+                && crate::claims_of(&pod).iter().any(|claim| changed.contains(claim))
                 && self.desired.remove(key).is_some()
             {
                 // A pod with a controller is replaced by that controller.

@@ -170,3 +170,77 @@ fn a_fork_copies_only_the_volumes_that_its_source_owns() {
     let plan = fork(&EntryMap::new(), &objects, with_volumes(), NOW);
     assert_eq!((plan.lost_volumes, plan.volumes.len()), (1, 0));
 }
+
+#[test]
+fn a_claim_that_was_being_deleted_under_its_pod_gets_its_data() {
+    let mut past = database(&[disk()]);
+    past.extend(cluster(&[(
+        CLAIM,
+        with(&claim(), &[("metadata.deletionTimestamp", json!("2026-01-01T00:00:00Z"))]),
+    )]));
+    let current = with_ledger(EntryMap::new(), &[ready(1)]);
+    let defaults = RestoreOptions::default();
+
+    for (plan, source) in [
+        (undelete(&current, &past, &key("namespaces a"), defaults, NOW).unwrap(), "from-snapshot"),
+        (restore(&current, &past, defaults, NOW), "from-snapshot"),
+        (fork(&current, &past, with_volumes(), NOW), "copy-of"),
+    ] {
+        let after = applied(current.clone(), &plan.ops);
+        assert!(!object(&after, CLAIM).is_deleting() && !source_of_claim(&after, source).is_empty());
+        assert!(warnings(&plan).contains("ClaimDeletionCanceled"));
+    }
+    assert_eq!(fork(&EntryMap::new(), &past, defaults, NOW).lost_volumes, 1);
+    assert_eq!(restore(&past, &past, defaults, NOW).ops.len(), 0, "a deletion that is still running goes on");
+}
+
+#[test]
+fn a_stateful_set_without_pods_comes_back_with_its_claims() {
+    let set = json!({"spec": {"replicas": 0, "volumeClaimTemplates": [{"metadata": {"name": "data"}}]}});
+    let claims = ["data-db-0", "data-db-12", "data-db-old", "data-db-2-0"]
+        .map(|name| format!("persistentvolumeclaims a/{name}"));
+    let mut objects: Vec<(&str, Json)> = claims.iter().map(|claim| (claim.as_str(), json!({}))).collect();
+    objects.push(("statefulsets a/db", set));
+
+    let plan = undelete(
+        &cluster(&[]),
+        &cluster(&objects),
+        &key("statefulsets a/db"),
+        RestoreOptions::default(),
+        NOW,
+    )
+    .unwrap();
+    let after = applied(cluster(&[]), &plan.ops);
+    assert_eq!(claims.map(|claim| after.contains_key(&key(&claim))), [true, true, false, false]);
+}
+
+#[test]
+fn a_fork_names_the_claims_that_were_still_waiting_for_their_data() {
+    let source = database(&[disk()]);
+    let waiting = applied(EntryMap::new(), &fork(&EntryMap::new(), &source, with_volumes(), NOW).ops);
+    let plan = fork(&EntryMap::new(), &waiting, with_volumes(), NOW);
+    assert!(plan.lost_volumes == 1 && warnings(&plan).contains(&format!("VolumeNotForked: {CLAIM}")));
+
+    let agreed = RestoreOptions { replace_lost_volumes: true, ..with_volumes() };
+    let after = applied(EntryMap::new(), &fork(&EntryMap::new(), &waiting, agreed, NOW).ops);
+    assert_eq!(str_at(&object(&after, CLAIM), "spec.volumeName"), "");
+}
+
+#[test]
+fn a_snapshot_replaces_neither_a_recreated_claim_nor_a_volume_that_was_handed_over() {
+    let past = database(&[disk()]);
+    let changes = [("metadata.uid", json!(uuid::Uuid::new_v4())), ("spec.volumeName", json!("new"))];
+    let recreated = with_ledger(cluster(&[(CLAIM, with(&claim(), &changes))]), &[ready(1)]);
+
+    let mut handed_over = with_ledger(cluster(&[]), &[ready(1)]);
+    let line = StoredValue {
+        body: json!({"kind": "handed-over-volume", "id": "vol-1"}).to_string().into(),
+        ..StoredValue::default()
+    };
+    handed_over.insert(key("_cloud gone/1"), new_entry(key("_cloud gone/1"), line));
+
+    for (current, expected) in [(recreated, "SnapshotNotUsed"), (handed_over, "VolumeDeleted")] {
+        let plan = restore(&current, &past, RestoreOptions::default(), NOW);
+        assert_eq!((warnings(&plan), plan.volumes.len()), (format!("{expected}: {CLAIM}"), 0));
+    }
+}

@@ -49,11 +49,37 @@ const CREATES_DIRECTORY: &str = "DirectoryOrCreate";
 const REQUIRES_DIRECTORY: &str = "Directory";
 
 impl Review<'_> {
+    /// Makes ordinary claims of those whose deletion was only waiting for their pods. These pods do not come back, so
+    /// the deletion would finish at once, and a StatefulSet would start on a new, empty volume.
+    pub(super) fn cancel_deletion_of_used_claims(&mut self) {
+        let claims = match self.options.with_volumes {
+            true => entries_of(&self.desired, CLAIMS).cloned().collect(),
+            false => self.written(CLAIMS),
+        };
+        let mut deleting: Vec<_> = documents(&claims).filter(|(_, claim)| claim.is_deleting()).collect();
+        if deleting.is_empty() {
+            return;
+        }
+
+        let pods = documents(entries_of(self.past, "pods")).filter(|(_, pod)| !pod.is_deleting());
+        let used: HashSet<String> = pods.flat_map(|(_, pod)| crate::claims_of(&pod)).collect();
+        deleting.retain(|(key, _)| used.contains(&*key.name));
+        for (key, mut claim) in deleting {
+            claim.remove("metadata.deletionTimestamp");
+            claim.remove("metadata.deletionGracePeriodSeconds");
+            self.write(key, &claim);
+            self.warnings.add(WarningReason::ClaimDeletionCanceled, key);
+        }
+    }
+
     pub(super) fn check_volumes(&mut self) -> NewVolumes {
         let cloud_volumes = LedgerIndex::read(self.current, "volume");
         let snapshots = SnapshotIndex::read(self.current, None);
         let mut claims = self.bound_claims();
         let mut new_volumes = NewVolumes::default();
+        if self.is_fork() {
+            self.report_claims_without_data();
+        }
         if self.options.with_volumes && !self.is_undelete() {
             self.replace_cloud_volumes(&mut claims, &mut new_volumes);
         }
@@ -77,9 +103,11 @@ impl Review<'_> {
                 }
                 (Some(claim), Some(loss)) => {
                     let snapshot = snapshots.latest(&claim.name, str_at(&volume, "spec.csi.volumeHandle"));
-                    match snapshot.filter(|_| {
-                        loss == WarningReason::VolumeDeleted && self.recreated_claim(&claim).is_none()
-                    }) {
+                    match snapshot.filter(|_| loss == WarningReason::VolumeDeleted) {
+                        Some(_) if self.keep_recreated_claim(&claim) => {
+                            self.keep_current(key);
+                            self.warnings.add(WarningReason::SnapshotNotUsed, &claim);
+                        }
                         Some(snapshot) => {
                             self.fill_claim(&claim, &volume, snapshot, &mut new_volumes);
                             self.keep_current(key);
