@@ -75,8 +75,9 @@ const NOT_FIELDS: &[&str] = &[
     "cluster cpuManagerPolicy kubernetesVersion serviceAccountAnnotations",
     // Fields of the CSI snapshotter's custom resources.
     "spec.deletionPolicy status.boundVolumeSnapshotContentName status.readyToUse status.snapshotHandle",
-    // Phases in the inventory of cloud resources.
-    "created.id deleting",
+    // Fields of the ledger of cloud resources.
+    "created.id deleting claim createdAt isBlock isReady origin phase.created.id provider volumeId",
+    "resource.snapshot resource.volume.sizeBytes resource.volume.zone",
     // Attributes of the spans of traces.
     "client.address k8s.node.name request_id url.path url.scheme",
     // The name of a metric.
@@ -86,7 +87,7 @@ const NOT_FIELDS: &[&str] = &[
     // A member of a JSON patch operation.
     "op",
     // Keys of maps.
-    "chainID cpu dev.roadstead.CustomResource fault info inventory kubeconfig memory nodeEncryption",
+    "blockOutbound chainID cpu dev.roadstead.CustomResource fault info inventory kubeconfig memory nodeEncryption",
     // Claims of a JSON Web Token.
     "aud iss",
     // Query parameters and HTTP headers.
