@@ -145,7 +145,8 @@ impl VolumeController {
             return Err(unavailable("the fork has not been granted a snapshot of the source's volume"));
         };
         let Some(id) = copy.snapshot_id else {
-            let (namespace, name) = (claim.namespace().to_owned(), claim.name().to_owned());
+            let namespace = claim.namespace().to_owned();
+            let name = claim.name().to_owned();
             self.claims_without_grant.insert(VolumeKey::Claim {
                 namespace,
                 name,

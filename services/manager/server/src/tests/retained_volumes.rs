@@ -427,7 +427,7 @@ async fn a_handover_needs_an_admin_and_the_owner_of_the_account(site: &mut Site)
         assert_eq!(provider.count(ProviderCall::HandOverVolume), 3, "{state}");
     }
 
-    // An organization needs nobody's approval in its own account.
+    // An organization needs no approval in its own account.
     let blue = harness.organization("blue").await.id;
     let admin = harness.token(Some(blue), Role::Admin, None, None).await;
     let account = json!({"name": "aws", "role_arn": "arn:aws:iam::1:role/r"});
