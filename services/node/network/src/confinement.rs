@@ -1,6 +1,6 @@
 //! The rules that keep a node's pods from opening connections outside their cluster.
 //!
-//! They judge a packet's destination after Services have translated it, so an endpoint outside the cluster is refused
+//! They check a packet's destination after Services have translated it, so an endpoint outside the cluster is refused
 //! too. They have a table of their own, and the kernel lets no other table accept a packet that this one has refused.
 //!
 //! Not here: when the rules apply (`node-agent`), and the pods that could bypass them (`tenant-admission`).
@@ -57,8 +57,8 @@ fn render(boundary: &ClusterBoundary) -> String {
     // `ptp` names a pod's link `veth*`. Pods reach the dataplane's listeners, host ports and endpoints in the host
     // network through a translation, and no other service of a node.
     //
-    // Packets from other nodes are checked because a node port can have an endpoint outside the cluster. The node's
-    // own connections to Services are checked because the API server's tunnel and NFS mounts use them.
+    // Every translated connection is checked, because a node port or a load balancer can have an endpoint outside the
+    // cluster. The node's own connections to Services are checked because the API server's tunnel and NFS mounts use them.
     //
     // The priority is before the point at which `firewall` starts to count the drops of other programs.
     let kubelet_port = boundary.kubelet_port;
@@ -89,6 +89,7 @@ fn render(boundary: &ClusterBoundary) -> String {
             chain forward {{
                 type filter hook forward priority filter - 20
                 iifname \"veth*\" goto to-cluster
+                ct status dnat goto to-cluster
                 ip saddr @pods-4 goto to-cluster
                 ip6 saddr @pods-6 goto to-cluster
                 ip saddr @nodes-4 goto to-cluster

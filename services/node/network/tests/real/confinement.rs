@@ -73,6 +73,7 @@ fn confined_pods_reach_only_their_cluster_until_the_rules_are_removed() {
         (&pod, "[fd44::1]:22", "node"),
         (&pod, "10.0.0.5:22", "node"),
         (&node, "10.96.0.5:81", "outside"),
+        (&outside, "10.0.0.5:30081", "outside"),
     ];
     let expect_all_open = || {
         for (client, target, server) in allowed.iter().chain(&forbidden) {
