@@ -92,6 +92,12 @@ async fn a_dry_run_is_refused_like_its_change(harness: &Harness) {
         assert_eq!(dry_run(harness, caller, change).await.problem(), real.problem(), "{line}");
     }
 
+    // The report ends the pool's operation, which must not happen between the two reads below.
+    let state = &harness.manager.state;
+    state.changes.notify();
+    let has_ended = async || state.db.running_pool_operations().await.unwrap().is_empty();
+    WAIT.assert("the pool's operation has ended", has_ended).await;
+
     // No cell responds, so the numbers of machines come from the last report. Nothing is stored.
     let read = async |path: String| harness.send(admin, "GET", &path, None).await.expect_status(200).body;
     let stored =
