@@ -138,11 +138,15 @@ fn snapshots_bring_back_earlier_rows_and_a_deleted_namespace() -> Result<()> {
 fn restore_and_undelete(fleet: &TestFleet) -> Result<()> {
     let kubectl = start_shop(fleet)?;
     add_order(&kubectl, "early")?;
+    fleet.cli("fleet prices update --set volume_gib_hour=0.5 --set snapshot_gib_hour=0.25")?;
     set_snapshots(fleet, "interval_seconds=86400")?;
-    let preview = || fleet.cli("cluster restore demo --org demo --to latest --with-volumes --dry-run");
-    let preview = Wait::up_to(TIMEOUT).blocking_until_ok("a snapshot is ready", preview)?;
-    ensure!(preview.contains("from the snapshot of 20"), "{preview}");
+    let preview = Wait::up_to(TIMEOUT).blocking_until_ok("a snapshot is ready", || preview_restore(fleet))?;
+    ensure!(
+        preview.contains("from the snapshot of 20") && preview.contains(", 0.2500 USD an hour"),
+        "{preview}"
+    );
     set_snapshots(fleet, "interval_seconds=null")?;
+    expect_snapshot_in_bill_and_quota(fleet)?;
     let point = revision(fleet)?;
     add_order(&kubectl, "late")?;
 
@@ -178,6 +182,30 @@ fn restore_and_undelete(fleet: &TestFleet) -> Result<()> {
 
     purge(fleet, "demo")?;
     wait_for_stored(fleet, 0)
+}
+
+fn preview_restore(fleet: &TestFleet) -> Result<String> {
+    fleet.cli("cluster restore demo --org demo --to latest --with-volumes --dry-run")
+}
+
+/// The cluster `demo` must have one volume of 0.5 GiB, and one snapshot of it.
+fn expect_snapshot_in_bill_and_quota(fleet: &TestFleet) -> Result<()> {
+    let statement = || fleet.cli("billing statement --org demo --csv");
+    let has_snapshot = |csv: &String| csv.contains("snapshot_mib_seconds");
+    Wait::up_to(TIMEOUT).blocking_until("the snapshot is billed", statement, has_snapshot)?;
+
+    // A second volume would fit if the snapshot did not count.
+    fleet.cli("fleet plan set small --set clusters=1 --set volume_gib=1")?;
+    fleet.cli("fleet org update demo --plan small")?;
+    let is_refused = |outcome: &Result<String>| {
+        outcome.as_ref().is_err_and(|error| error.to_string().contains("quota for volume_gib"))
+    };
+    Wait::up_to(TIMEOUT)
+        .blocking_until("the quota applies", || Ok(preview_restore(fleet)), is_refused)
+        .map(drop)?;
+
+    fleet.cli("fleet org update demo --plan unlimited")?;
+    Wait::up_to(TIMEOUT).blocking_until_ok("the quota is lifted", || preview_restore(fleet)).map(drop)
 }
 
 #[test]
@@ -257,10 +285,32 @@ fn crash_at_each_step(fleet: &mut TestFleet) -> Result<()> {
     expect_notes(&source, "precious")?;
     wait_for_stored(fleet, steps.len() + 2)?;
 
+    // The same for a restore, which keeps the volume that it replaces.
+    set_snapshots(fleet, "interval_seconds=86400")?;
+    wait_for_stored(fleet, steps.len() + 3)?;
+    Wait::up_to(TIMEOUT).blocking_until_ok("a snapshot is ready", || preview_restore(fleet))?;
+    set_snapshots(fleet, "interval_seconds=null")?;
+    let replaced = volume_id(&source)?;
+    add_order(&source, "late")?;
+    crash_after_new_resource(fleet, |fleet| {
+        fleet.cli("cluster restore demo --org demo --to latest --with-volumes --yes")
+    })?;
+    Wait::up_to(TIMEOUT).blocking_until_ok("the claim has a new volume", || {
+        ensure!(volume_id(&source)? != replaced);
+        Ok(())
+    })?;
+    expect_notes(&source, "precious")?;
+    ensure!(stored_ids(fleet)?.contains(&replaced));
+    wait_for_stored(fleet, steps.len() + 4)?;
+
     for name in steps.map(|(name, ..)| name).into_iter().chain(["demo"]) {
         purge(fleet, name)?;
     }
-    wait_for_stored(fleet, 0)
+
+    // The replaced volume has the policy Retain, so it outlives the purge.
+    wait_for_stored(fleet, 1)?;
+    ensure!(stored_ids(fleet)? == [replaced].into());
+    Ok(())
 }
 
 /// Kills the fleet as soon as `action` has made the provider begin a volume or a snapshot, and starts it again.

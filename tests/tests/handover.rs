@@ -2,12 +2,11 @@
 //!
 //! Not here: binding the volume in another cluster (`transfer`), and recoveries (the tests of `cloud-controllers`).
 
-use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use base_poll::Wait;
-use dev_testkit::{FleetOptions, TestFleet, is_root, stdout_of};
+use dev_testkit::{FleetOptions, TestFleet, guest, is_root};
 use serde_json::Value;
 
 /// Timeout for each step. A new machine imports images.
@@ -93,11 +92,9 @@ fn hand_over(fleet: &TestFleet) -> Result<(String, String)> {
 fn try_to_take_back(fleet: &TestFleet, id: &str, revision: &str) -> Result<()> {
     let kubectl = fleet.kubectl();
     let check = |step: &str| {
-        let mut debugfs = Command::new("debugfs");
-        debugfs
-            .args(["-R", "cat row"])
-            .arg(fleet.data().join(format!("cloud-local/handed-over/{id}/data.img")));
-        ensure!(stdout_of(&mut debugfs)?.trim() == "precious", "the data is gone after {step}");
+        let image = fleet.data().join(format!("cloud-local/handed-over/{id}/data.img"));
+        let row = guest::debugfs(&image.to_string_lossy(), "cat row")?;
+        ensure!(row.trim() == "precious", "the data is gone after {step}");
         Ok(())
     };
     let annotation = r"get pv -o jsonpath={.items[*].metadata.annotations.disk\.roadstead\.dev/handed-over}";
