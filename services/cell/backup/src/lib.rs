@@ -176,7 +176,7 @@ pub enum RestoreError {
     )]
     NoSnapshot(String),
     #[error(
-        "the new volumes or snapshots need {needed_gib} GiB, but only {free_gib} GiB of the cluster's quota for volume_gib are free; delete volumes or snapshots, or ask the operator for a larger plan"
+        "the new volumes or snapshots need {needed_gib} GiB, but only {free_gib} GiB of the cluster's quota for volume_gib are free; delete volumes or VolumeSnapshots, shorten the retention of automatic snapshots, or ask the operator for a larger plan"
     )]
     OverVolumeQuota { needed_gib: u64, free_gib: u64 },
     #[error("volumes can be copied only from a cluster that is running on its cells")]

@@ -94,7 +94,7 @@ pub async fn machines(fleet: &TestFleet) -> Result<Vec<ResultRow>> {
     }
 }
 
-/// Measures the time until PostgreSQL answers in a new cluster with an empty volume, and in a fork with 100 MiB of rows.
+/// Measures the time until PostgreSQL responds in a new cluster with an empty volume, and in a fork with 100 MiB of rows.
 pub fn fork_with_data(binary: &std::path::Path) -> Result<Vec<ResultRow>> {
     let fleet = &TestFleet::start_binary(binary, FleetOptions::default())?;
     let started = Instant::now();

@@ -90,7 +90,7 @@ pub fn query(kubectl: &Kubectl, statement: &str) -> Result<String> {
     Ok(output.trim().to_owned())
 }
 
-/// Repeats a [`query`] until the server answers it.
+/// Repeats a [`query`] until the server responds.
 pub fn first_query(kubectl: &Kubectl, statement: &str) -> Result<String> {
     let wait = Wait::up_to(START_TIMEOUT).every_ms(100);
     let describe = || {
@@ -98,5 +98,5 @@ pub fn first_query(kubectl: &Kubectl, statement: &str) -> Result<String> {
             .map(|args| kubectl.ok(&format!("-n shop {args}")).unwrap_or_default())
             .concat()
     };
-    wait.blocking_until_ok("PostgreSQL answers", || query(kubectl, statement)).with_context(describe)
+    wait.blocking_until_ok("PostgreSQL responds", || query(kubectl, statement)).with_context(describe)
 }

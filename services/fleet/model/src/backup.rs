@@ -85,7 +85,7 @@ pub struct RestoreCluster {
     /// Also restore RBAC roles and bindings. This can bring back permissions that were removed since.
     #[serde(default)]
     pub with_rbac: bool,
-    /// Also take the data back: each claim gets a new cloud volume from its latest snapshot before the point. The
+    /// Also restore the data: each claim gets a new cloud volume from its latest snapshot before the point. The
     /// replaced volumes are kept. The request is refused if a volume has no such snapshot.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub with_volumes: bool,

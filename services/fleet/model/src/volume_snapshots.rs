@@ -8,6 +8,7 @@ use crate::{FieldProblem, VolumeCopy, VolumeSnapshotSettings};
 const MIN_INTERVAL_SECONDS: u32 = 300;
 /// A shorter time would end before anyone has noticed a mistake.
 const MIN_RETENTION_SECONDS: u32 = 3600;
+/// Allows a yearly schedule.
 const MAX_SECONDS: u32 = 366 * 86_400;
 /// Allows a week of hourly snapshots. A cluster can have 500 in all.
 const MAX_SNAPSHOTS_PER_VOLUME: u64 = 200;

@@ -89,7 +89,9 @@ impl WarningReason {
 
     fn message(self) -> &'static str {
         match self {
-            Self::VolumeDeleted => "The volumes of these claims were deleted, so their data is gone.",
+            Self::VolumeDeleted => {
+                "The volumes of these claims were deleted or handed over, so their data is gone from this cluster."
+            }
             Self::VolumeProbablyDeleted => {
                 "The volumes of these claims were deleted by their reclaim policy, so their data is gone, unless an \
                  earlier restore removed only their objects."
@@ -99,14 +101,16 @@ impl WarningReason {
             }
             Self::VolumeTaken => "The volumes of these claims now belong to other claims.",
             Self::VolumeNotForked => {
-                "The fork does not get the data of these claims. Only cloud volumes that are ready can be copied, with --with-volumes."
+                "The fork does not get the data of these claims. It needs --with-volumes, which copies only cloud volumes \
+                 that are ready and have not been handed over."
             }
             Self::VolumeFromSnapshot => {
                 "These claims get new volumes from snapshots, without the writes since. A snapshot is crash-consistent \
-                 for one volume only: it is like a power cut, and two volumes are not from the same moment."
+                 for one volume only: it is like a power failure, and two volumes are not from the same moment."
             }
             Self::VolumeReplaced => {
-                "These volumes are replaced. They get the policy Retain, and are kept and billed until an admin deletes them."
+                "These volumes are replaced, and get the policy Retain. Those that have not been handed over are kept and \
+                 billed until an admin deletes them."
             }
             Self::PodRestarted => "These pods are replaced at once, because their claims get other volumes.",
             Self::VolumeStateUnknown => {

@@ -41,7 +41,7 @@ pub enum BackupCommand {
         /// Also restore RBAC roles and bindings, including permissions that were revoked since
         #[arg(long)]
         with_rbac: bool,
-        /// Also take the data back: give each claim a new cloud volume from its latest snapshot before that state.
+        /// Also restore the data: give each claim a new cloud volume from its latest snapshot before that state.
         /// Its pods restart, and the replaced volumes are kept
         #[arg(long)]
         with_volumes: bool,

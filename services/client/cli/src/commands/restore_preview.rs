@@ -84,8 +84,8 @@ pub(super) fn review(
 pub(super) fn report_lost_volumes(count: u64) {
     if count > 0 {
         print_stderr(&format!(
-            "{} may have no volume. Delete and recreate a claim only if its pod does not start, because that destroys \
-             any data that it still has.",
+            "{} of the restored or forked cluster may have no volume. Delete and recreate such a claim only if its pod \
+             does not start, because that destroys any data that it still has.",
             counted(count, "claim")
         ));
     }

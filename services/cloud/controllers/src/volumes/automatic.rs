@@ -135,9 +135,9 @@ impl VolumeController {
     pub(super) async fn sync_automatic_snapshots(&mut self) -> JobResult {
         let desired = self.context.desired();
         let settings = desired.volume_snapshots;
-        let state_entries = |entry: &&LedgerEntry| entry.is_storage();
+        let is_storage = |entry: &&LedgerEntry| entry.is_storage();
         let entries: Vec<LedgerEntry> =
-            self.context.state.lock().entries.values().filter(state_entries).cloned().collect();
+            self.context.state.lock().entries.values().filter(is_storage).cloned().collect();
 
         let mut bound_volumes = BTreeSet::new();
         if settings.interval_seconds.is_some() {
@@ -245,7 +245,7 @@ impl VolumeController {
             Ok(resource) => {
                 self.record_snapshot(&entry, &resource.id, resource.state == ResourceState::Ready).await
             }
-            // Nobody else could delete it, and a later plan takes another one.
+            // A failed snapshot has no object through which a user could delete it. A later plan takes another one.
             Err(error) if ["ResourceFailed", "InvalidRequest"].contains(&error.reason) => {
                 if let Some(entry) = self.entry(&entry.token) {
                     self.delete_resource(&entry).await?;

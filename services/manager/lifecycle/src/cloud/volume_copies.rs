@@ -1,6 +1,6 @@
 //! Gives a fork its own copies of the source's cloud volumes.
 //!
-//! One row per fork is the desired state of everyone else. The source's assignment asks for a snapshot of each volume,
+//! One row per fork is the desired state of all parties. The source's assignment asks for a snapshot of each volume,
 //! the fork's assignment names the snapshots that are ready, and the fork's grant lets the provider accept them. This
 //! loop only asks both clusters for their progress and updates the row, so a crash of any part takes the same path as a
 //! slow step. Deleting the row ends the grants, and makes the source delete its snapshots.

@@ -413,7 +413,7 @@ async fn a_handover_needs_an_admin_and_the_owner_of_the_account(site: &mut Site)
     red.send(&red.admin, &hand_over(&first), 409).await;
     assert_eq!(provider.count(ProviderCall::HandOverVolume), 0);
 
-    // The cell hears of it only after the provider has confirmed it.
+    // The manager calls the cell only after the provider has confirmed the handover.
     report("ready");
     provider.fail(ProviderCall::HandOverVolume, CloudError::still_attached(&first));
     red.send(&red.admin, &hand_over(&first), 409).await;

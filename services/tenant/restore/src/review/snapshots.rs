@@ -23,10 +23,11 @@ use crate::{entries_of, rules};
 /// The annotations that `cloud-controllers` reads.
 const FROM_SNAPSHOT: &str = "disk.roadstead.dev/from-snapshot";
 const COPY_OF: &str = "disk.roadstead.dev/copy-of";
-const FS_TYPE: &str = "disk.roadstead.dev/fs-type";
-const POLICY: &str = "disk.roadstead.dev/reclaim-policy";
+const PREVIOUS_FS_TYPE: &str = "disk.roadstead.dev/fs-type";
+const PREVIOUS_POLICY: &str = "disk.roadstead.dev/reclaim-policy";
 const NONCE: &str = "disk.roadstead.dev/restore-nonce";
-pub(super) const SOURCE_ANNOTATIONS: [&str; 5] = [FROM_SNAPSHOT, COPY_OF, FS_TYPE, POLICY, NONCE];
+pub(super) const SOURCE_ANNOTATIONS: [&str; 5] =
+    [FROM_SNAPSHOT, COPY_OF, PREVIOUS_FS_TYPE, PREVIOUS_POLICY, NONCE];
 
 /// A claim that gets a new volume with the data of an earlier one.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -254,8 +255,8 @@ impl Review<'_> {
         for (name, value) in [
             source,
             (NONCE, &nonce.to_string()),
-            (POLICY, policy),
-            (FS_TYPE, str_at(past, "spec.csi.fsType")),
+            (PREVIOUS_POLICY, policy),
+            (PREVIOUS_FS_TYPE, str_at(past, "spec.csi.fsType")),
         ] {
             claim.object_mut("metadata.annotations").insert(name.to_owned(), value.into());
         }
