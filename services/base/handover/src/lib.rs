@@ -13,6 +13,7 @@
 //!
 //! Not here: routing of connections.
 
+mod peekable;
 pub mod preamble;
 pub mod probe;
 pub mod proxy_protocol;
@@ -28,8 +29,10 @@ use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage,
     SendFlags, recvmsg, sendmsg,
 };
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, Interest, ReadBuf};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, Interest, ReadBuf};
 use tokio::net::{TcpStream, UnixListener, UnixStream};
+
+pub use peekable::PeekableStream;
 
 /// Maximum number of connections that a cell lets unauthenticated clients hold to one cluster. It leaves room for
 /// a burst of clients with tokens. A gateway cannot see authentication, so it must allow a cluster more than this.
@@ -81,7 +84,7 @@ impl HandoverReceiver {
         let (client, client_address) = self.0.async_io(Interest::READABLE, || receive(&self.0)).await?;
         let client = std::net::TcpStream::from(client);
         client.set_nonblocking(true)?;
-        Ok(ReceivedConnection { client: TcpStream::from_std(client)?, client_address, _control: self.0 })
+        Ok(ReceivedConnection { client: TcpStream::from_std(client)?, client_address, control: self.0 })
     }
 }
 
@@ -105,7 +108,7 @@ fn receive(control: &UnixStream) -> io::Result<(OwnedFd, IpAddr)> {
 pub struct ReceivedConnection {
     client: TcpStream,
     client_address: IpAddr,
-    _control: UnixStream,
+    control: UnixStream,
 }
 
 impl ReceivedConnection {
@@ -188,11 +191,19 @@ fn is_local(address: SocketAddr) -> bool {
 pub struct HandoverSender(UnixStream);
 
 impl HandoverSender {
-    /// Passes `client` and its address to the receiver, which continues reading where the caller stopped.
-    pub async fn send_connection(self, client: TcpStream, address: IpAddr) -> io::Result<SentConnection> {
+    /// Passes `client` and its address to the receiver, which continues reading where the caller stopped. `header` is the
+    /// [`preamble::signed_header`] for that address and the unread ClientHello.
+    pub async fn send_connection(
+        mut self,
+        client: TcpStream,
+        address: IpAddr,
+        header: &[u8],
+    ) -> io::Result<SentConnection> {
         // Deregister the socket from epoll, which would otherwise wake this process for every packet.
         let client = client.into_std()?;
         self.0.async_io(Interest::WRITABLE, || send(&self.0, &client, address)).await?;
+        // Linux ends a read after the message with the socket, so a receiver of release 0.1.0 never sees this.
+        self.0.write_all(header).await?;
         Ok(SentConnection { client, control: self.0 })
     }
 }
@@ -239,7 +250,6 @@ impl SentConnection {
 mod tests {
     use std::time::Duration;
 
-    use tokio::io::AsyncWriteExt;
     use tokio::net::TcpListener;
 
     use super::*;
@@ -254,8 +264,9 @@ mod tests {
         let client = TcpStream::connect(address).await.unwrap();
         let accepted = listener.accept().await.unwrap().0;
         let handover_listener = HandoverListener::bind(address).unwrap();
-        let sending =
-            async { connect(address).await.unwrap().send_connection(accepted, CLIENT).await.unwrap() };
+        let sending = async {
+            connect(address).await.unwrap().send_connection(accepted, CLIENT, b"header").await.unwrap()
+        };
         let receiving =
             async { handover_listener.accept().await.unwrap().receive_connection().await.unwrap() };
         let (sent, received) =

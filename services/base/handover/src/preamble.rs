@@ -6,21 +6,29 @@
 //! | a PROXY header, a [`cluster_line`], then TLS | a client's connection that was routed by its address |
 //! | a PROXY header, then [`CLOSE`] | a request to close that client's connection gracefully |
 //! | [`PROBE`] | a health check, which continues with further [probes](crate::probe) |
-//! | TLS | a direct connection, such as the manager's |
+//! | a PROXY header without an address, then TLS | a manager's own connection |
+//! | TLS | a direct connection of anyone else, or of a manager of release 0.1.0 |
 //!
-//! The preamble is not authenticated, so only fleet members may reach the port. A client cannot send one
-//! through a gateway: the gateway always writes its own header first, forwards only streams that start with
-//! a ClientHello, and [`read`] accepts one header at most.
+//! Gateways and managers write a [`signed_header`]. Its signature covers the client's address and the bytes that follow,
+//! up to the end of the ClientHello, so it cannot be moved to another connection. It is in an extension, which cells of
+//! release 0.1.0 skip.
+//!
+//! A client cannot send a header through a gateway: the gateway always writes its own first, forwards only streams that
+//! start with a ClientHello, and [`read`] accepts one header at most.
+//!
+//! Not here: the decision which signers to trust (`cell-server`).
 
 use std::io;
 use std::net::SocketAddr;
 
 use base_ids::ClusterId;
-use tokio::io::AsyncReadExt;
+use base_mtls::TlsIdentity;
+use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::net::TcpStream;
 
 use crate::probe::PROBE;
-use crate::proxy_protocol;
+use crate::proxy_protocol::{self, ProxyHeader};
+use crate::{PeekableStream, ReceivedConnection};
 
 /// Follows the header of a close request.
 pub const CLOSE: &[u8] = b"close\n";
@@ -54,41 +62,98 @@ pub enum Preamble {
     HealthCheck,
 }
 
+/// The signature of a header, before it is verified. The default is that of a header without one.
+#[derive(Debug, Default)]
+pub struct HeaderSignature {
+    message: Vec<u8>,
+    proof: Vec<u8>,
+}
+
+impl HeaderSignature {
+    /// Returns true if a member with one of `roles` has signed the header. `identity` is the caller's own.
+    pub fn is_of(&self, identity: &TlsIdentity, roles: &[&str]) -> bool {
+        identity
+            .verify(&self.message, &self.proof)
+            .is_some_and(|signer| roles.contains(&signer.role.as_str()))
+    }
+}
+
+/// Returns a header that states `client`, for a connection that continues with `following`.
+///
+/// # Errors
+/// Fails if `following` has 64 KiB or more.
+pub fn signed_header(
+    identity: &TlsIdentity,
+    client: Option<SocketAddr>,
+    following: &[u8],
+) -> io::Result<Vec<u8>> {
+    let length = u16::try_from(following.len()).map_err(io::Error::other)?;
+    let proof = identity.sign(&signed_message(client, following))?;
+    proxy_protocol::header_with_signature(client, &[&length.to_be_bytes()[..], &proof].concat())
+}
+
+fn signed_message(client: Option<SocketAddr>, following: &[u8]) -> Vec<u8> {
+    // A header has no room for the scope of an IPv6 address.
+    let client = client.map(|client| format!("{} {}", client.ip(), client.port())).unwrap_or_default();
+    [format!("preamble {client}\n").as_bytes(), following].concat()
+}
+
+/// Waits for the bytes that the signature of `header` covers, and leaves them unread.
+async fn signature_of(
+    header: &ProxyHeader,
+    stream: &mut PeekableStream<impl AsyncRead + Unpin>,
+) -> io::Result<HeaderSignature> {
+    let Some((length, proof)) = header.signature.split_first_chunk() else {
+        return Ok(HeaderSignature::default());
+    };
+    let following = stream.peek(u16::from_be_bytes(*length).into()).await?;
+    Ok(HeaderSignature { message: signed_message(header.client, following), proof: proof.to_vec() })
+}
+
 /// Determines the purpose of a connection. Consumes only the PROXY header and the cluster line, if present.
 ///
 /// # Errors
 /// Fails if the header is invalid or the connection closes.
-pub async fn read(stream: &mut TcpStream) -> io::Result<Preamble> {
-    match peek_byte(stream).await? {
-        byte if byte == PROBE[0] => Ok(Preamble::HealthCheck),
-        byte if byte == ppp::v2::PROTOCOL_PREFIX[0] => {
-            let client = proxy_protocol::read_header(stream).await?;
-            match (client, peek_byte(stream).await?) {
-                (Some(client), byte) if byte == CLOSE[0] => Ok(Preamble::Close { client }),
-                (Some(client), byte) if byte == CLUSTER_PREFIX.as_bytes()[0] => {
-                    Ok(Preamble::TlsForCluster { client, cluster: read_cluster_line(stream).await? })
-                }
-                _ => Ok(Preamble::Tls { client }),
-            }
-        }
-        _ => Ok(Preamble::Tls { client: None }),
+pub async fn read(stream: &mut PeekableStream<TcpStream>) -> io::Result<(Preamble, HeaderSignature)> {
+    match stream.peek(1).await?[0] {
+        byte if byte == PROBE[0] => return Ok((Preamble::HealthCheck, HeaderSignature::default())),
+        byte if byte == ppp::v2::PROTOCOL_PREFIX[0] => {}
+        _ => return Ok((Preamble::Tls { client: None }, HeaderSignature::default())),
     }
+
+    let header = proxy_protocol::read(stream).await?;
+    let signature = signature_of(&header, stream).await?;
+    let preamble = match (header.client, stream.peek(1).await?[0]) {
+        (Some(client), byte) if byte == CLOSE[0] => Preamble::Close { client },
+        (Some(client), byte) if byte == CLUSTER_PREFIX.as_bytes()[0] => {
+            Preamble::TlsForCluster { client, cluster: read_cluster_line(stream).await? }
+        }
+        (client, _) => Preamble::Tls { client },
+    };
+    Ok((preamble, signature))
 }
 
-async fn read_cluster_line(stream: &mut TcpStream) -> io::Result<ClusterId> {
+/// Reads the signature of a connection that was handed over. A sender of release 0.1.0 sends none, so it then never returns.
+///
+/// # Errors
+/// Fails if the header is invalid or states another address than the handover, or if the connection closes.
+pub async fn read_handed_over(
+    stream: &mut PeekableStream<ReceivedConnection>,
+) -> io::Result<HeaderSignature> {
+    let connection = stream.inner_mut();
+    let header = proxy_protocol::read(&mut connection.control).await?;
+    if header.client.map(|client| client.ip()) != Some(connection.client_address) {
+        return Err(io::ErrorKind::InvalidData.into());
+    }
+    signature_of(&header, stream).await
+}
+
+async fn read_cluster_line(stream: &mut PeekableStream<TcpStream>) -> io::Result<ClusterId> {
     let mut line = [0; CLUSTER_LINE_BYTES];
     stream.read_exact(&mut line).await?;
     let label =
         str::from_utf8(&line).ok().and_then(|line| line.strip_prefix(CLUSTER_PREFIX)?.strip_suffix('\n'));
     label.and_then(ClusterId::from_dns_label).ok_or_else(|| io::ErrorKind::InvalidData.into())
-}
-
-async fn peek_byte(stream: &TcpStream) -> io::Result<u8> {
-    let mut byte = [0];
-    match stream.peek(&mut byte).await? {
-        0 => Err(io::ErrorKind::UnexpectedEof.into()),
-        _ => Ok(byte[0]),
-    }
 }
 
 #[cfg(test)]
@@ -118,8 +183,8 @@ mod tests {
             let mut sender = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
             sender.write_all(&[consumed, unread].concat()).await.unwrap();
             drop(sender);
-            let mut stream = listener.accept().await.unwrap().0;
-            assert_eq!(read(&mut stream).await.unwrap(), expected);
+            let mut stream = PeekableStream::new(listener.accept().await.unwrap().0);
+            assert_eq!(read(&mut stream).await.unwrap().0, expected);
             let mut rest = Vec::new();
             stream.read_to_end(&mut rest).await.unwrap();
             assert_eq!(rest, unread);

@@ -16,12 +16,27 @@ const MAX_V1_BYTES: usize = 107;
 /// Limit for the addresses and extensions of a version 2 header. Cloud load balancers send about 100 bytes.
 const MAX_V2_PAYLOAD_BYTES: usize = 2048;
 
+/// The type of the version 2 extension that holds a [signature](crate::preamble). The protocol reserves it for private use.
+const SIGNATURE_TYPE: u8 = 0xe7;
+
+/// The contents of a header.
+pub(crate) struct ProxyHeader {
+    pub(crate) client: Option<SocketAddr>,
+    /// Empty if the header has none.
+    pub(crate) signature: Vec<u8>,
+}
+
 /// Reads one header of version 1 or 2, and not a byte more. Returns the client's address, or `None` if the
 /// header has none, as in a load balancer's own health check.
 ///
 /// # Errors
 /// `InvalidData` if the header is missing, malformed or too long, and `UnexpectedEof` if it is incomplete.
 pub async fn read_header(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<SocketAddr>> {
+    Ok(read(stream).await?.client)
+}
+
+/// Like [`read_header`], but also returns the signature.
+pub(crate) async fn read(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<ProxyHeader> {
     let mut bytes = vec![0; MIN_HEADER_BYTES];
     stream.read_exact(&mut bytes).await?;
 
@@ -37,11 +52,14 @@ pub async fn read_header(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Op
         stream.read_exact(&mut bytes[fixed_bytes..]).await?;
 
         let header = v2::Header::try_from(bytes.as_slice()).map_err(invalid)?;
-        return Ok(match (header.command, header.addresses) {
+        let signature = header.tlvs().map_while(Result::ok).find(|field| field.kind == SIGNATURE_TYPE);
+        let client = match (header.command, header.addresses) {
             (v2::Command::Proxy, v2::Addresses::IPv4(ip)) => Some((ip.source_address, ip.source_port).into()),
             (v2::Command::Proxy, v2::Addresses::IPv6(ip)) => Some((ip.source_address, ip.source_port).into()),
             _ => None,
-        });
+        };
+        let signature = signature.map(|field| field.value.to_vec()).unwrap_or_default();
+        return Ok(ProxyHeader { client, signature });
     }
 
     if !bytes.starts_with(b"PROXY ") {
@@ -58,11 +76,12 @@ pub async fn read_header(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Op
     if !bytes.is_ascii() {
         return Err(invalid("it is not ASCII"));
     }
-    Ok(match v1::Header::try_from(bytes.as_slice()).map_err(invalid)?.addresses {
+    let client = match v1::Header::try_from(bytes.as_slice()).map_err(invalid)?.addresses {
         v1::Addresses::Tcp4(ip) => Some((ip.source_address, ip.source_port).into()),
         v1::Addresses::Tcp6(ip) => Some((ip.source_address, ip.source_port).into()),
         v1::Addresses::Unknown => None,
-    })
+    };
+    Ok(ProxyHeader { client, signature: Vec::new() })
 }
 
 fn invalid(reason: impl std::fmt::Display) -> io::Error {
@@ -73,6 +92,16 @@ fn invalid(reason: impl std::fmt::Display) -> io::Error {
 pub fn header(client: SocketAddr) -> io::Result<Vec<u8>> {
     let command = v2::Version::Two | v2::Command::Proxy;
     v2::Builder::with_addresses(command, v2::Protocol::Stream, (client, client)).build()
+}
+
+/// Like [`header`], with a signature. Without a `client`, the header says that the connection is the sender's own.
+pub(crate) fn header_with_signature(client: Option<SocketAddr>, signature: &[u8]) -> io::Result<Vec<u8>> {
+    let command = if client.is_some() { v2::Command::Proxy } else { v2::Command::Local };
+    // Parsers look for extensions only after an address.
+    let address = client.unwrap_or(([0; 4], 0).into());
+    v2::Builder::with_addresses(v2::Version::Two | command, v2::Protocol::Stream, (address, address))
+        .write_tlv(SIGNATURE_TYPE, signature)?
+        .build()
 }
 
 #[cfg(test)]

@@ -7,11 +7,14 @@
 //! the peer's certificate has expired, its member was removed, or its CA has left the bundle. Sessions are
 //! never resumed, because resumption skips the verification of the certificate.
 //!
+//! [`TlsIdentity::sign`] proves the sender of a message on a connection without TLS.
+//!
 //! Not here: issuing certificates (`fleet-pki`) and renewing them (`fleet-member`).
 
 mod client;
 mod peer;
 mod server;
+mod signature;
 mod stream;
 #[cfg(test)]
 mod tests;
@@ -62,6 +65,7 @@ struct TlsConfigs {
     server_with_optional_auth: Arc<ServerConfig>,
     /// The DER-encoded subject of each trusted CA.
     ca_subjects: Vec<Vec<u8>>,
+    signatures: signature::SignatureKeys,
     expires_at: SystemTime,
 }
 
@@ -111,11 +115,15 @@ impl TlsIdentity {
             Err(PeerRejection::Expired)
         } else if !self.0.configs.load().ca_subjects.contains(&peer.issuer) {
             Err(PeerRejection::UntrustedCa)
-        } else if peer.id.is_some_and(|id| self.0.removed_members.load().contains(&id)) {
+        } else if self.is_removed(peer) {
             Err(PeerRejection::Removed)
         } else {
             Ok(())
         }
+    }
+
+    fn is_removed(&self, peer: &Peer) -> bool {
+        peer.id.is_some_and(|id| self.0.removed_members.load().contains(&id))
     }
 }
 
@@ -145,6 +153,7 @@ impl TlsConfigs {
             server_with_required_auth: server(ClientAuth::Required)?,
             server_with_optional_auth: server(ClientAuth::Optional)?,
             ca_subjects: ca_subjects.collect::<Option<_>>().ok_or(MtlsError::Certificate)?,
+            signatures: signature::SignatureKeys::new(&cas, certificate).ok_or(MtlsError::Certificate)?,
             expires_at: base_net::pki::expires_at(&certificate.cert_pem).ok_or(MtlsError::Certificate)?,
         })
     }

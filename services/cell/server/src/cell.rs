@@ -141,6 +141,7 @@ impl Cell {
             damaged: Default::default(),
             unreviewed_copies: parking_lot::Mutex::default(),
             checked_histories: parking_lot::Mutex::default(),
+            identity: link.identity.clone(),
             fleet_settings: link.settings.clone(),
             started_at: tokio::time::Instant::now(),
             metrics: Arc::new(CellMetrics::new()),

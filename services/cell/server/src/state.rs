@@ -96,6 +96,7 @@ pub(crate) struct CellFields {
     pub(crate) unreviewed_copies: parking_lot::Mutex<BTreeMap<ClusterId, String>>,
     /// The replicas that this process has created, or has compared with their backups.
     pub(crate) checked_histories: parking_lot::Mutex<BTreeSet<ClusterId>>,
+    pub(crate) identity: base_mtls::TlsIdentity,
     pub(crate) fleet_settings: tokio::sync::watch::Receiver<FleetSettings>,
     /// The time at which the cell began to connect to its peers.
     pub(crate) started_at: tokio::time::Instant,

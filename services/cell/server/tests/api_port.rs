@@ -4,15 +4,18 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use base_handover::preamble::{CLOSE, cluster_line};
+use base_handover::preamble::{CLOSE, cluster_line, signed_header};
 use base_handover::probe::{ProbeRequest, ProbeResponse};
 use base_handover::proxy_protocol;
-use base_ids::ClusterId;
+use base_ids::{CellId, ClusterId};
+use base_net::pki::Ca;
 use base_poll::Wait;
 use fleet_model::AddressRange;
+use fleet_model::fleet::FleetRole;
 use fleet_model::probes::PROBE_HEADER;
 use fleet_model::status::CellStats;
 use fleet_model::usage::ClusterUsage;
+use fleet_model::version::FORMAT_0_2;
 use fleet_rpc::{Assignment, GetUsageRequest, IssueTokenRequest};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -200,6 +203,76 @@ async fn gateway_passes_the_client_address_and_closes_its_connection() {
     read_until_closed(&mut streams[0]).await;
     streams[1].write_all(b"GET /livez HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n").await.unwrap();
     assert!(read_until_closed(&mut streams[1]).await.contains("HTTP/1.1 200"), "another client was closed");
+    cluster.fixture.stop().await;
+}
+
+/// Sends the header that `make_header` returns for the ClientHello, and then a probe. Returns its status, or `refused`.
+async fn probe_with_header(cluster: &TestCluster, make_header: &dyn Fn(&[u8]) -> Vec<u8>) -> String {
+    let config = base_net::tls::client(&cluster.ca_pem, None, &["http/1.1"]).unwrap();
+    let name = fleet_model::server_name(&cluster.id).try_into().unwrap();
+    let mut hello = Vec::new();
+    let stream = cluster.send(&[]).await.unwrap();
+    let mut connecting = tokio_rustls::TlsConnector::from(config).connect_with(name, stream, |connection| {
+        connection.write_tls(&mut hello).unwrap();
+    });
+    connecting.get_mut().unwrap().write_all(&[make_header(&hello), hello].concat()).await.unwrap();
+    let Ok(mut stream) = connecting.await else { return "refused".to_owned() };
+
+    let request =
+        format!("GET /readyz HTTP/1.1\r\nHost: x\r\n{PROBE_HEADER}: 1\r\nConnection: close\r\n\r\n");
+    stream.write_all(request.as_bytes()).await.unwrap();
+    read_until_closed(&mut stream).await.split(' ').nth(1).unwrap_or_default().to_owned()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_gateways_and_managers_state_an_address_once_the_upgrade_is_finalized() {
+    let cluster = TestCluster::start().await;
+    let spec = serde_json::json!({"settings": {"allowed_sources": ["192.0.2.0/24"]}});
+    cluster.assign_spec(2, None, spec.to_string()).await;
+
+    let allowed: SocketAddr = "192.0.2.7:1".parse().unwrap();
+    let excluded: SocketAddr = "198.51.100.7:1".parse().unwrap();
+    let member = |role| crate::identity(&cluster.fixture.ca, role, CellId::generate());
+    let [gateway, manager, cell] = [FleetRole::Gateway, FleetRole::Manager, FleetRole::Cell].map(member);
+    let stranger = crate::identity(&Ca::generate("fleet").unwrap(), FleetRole::Gateway, CellId::generate());
+    let removed_id = CellId::generate();
+    let removed = crate::identity(&cluster.fixture.ca, FleetRole::Gateway, removed_id);
+    cluster.fixture.identity.set_removed_members([crate::member_id(removed_id)].into());
+
+    let sign = |identity, client, hello: &[u8]| signed_header(identity, client, hello).unwrap();
+    let with_changed_address = |hello: &[u8]| {
+        let mut header = sign(&gateway, Some(excluded), hello);
+        header[16..20].copy_from_slice(&[192, 0, 2, 7]);
+        header
+    };
+    type Case<'a> = (&'a str, &'a dyn Fn(&[u8]) -> Vec<u8>, &'a str, &'a str);
+    let cases: [Case<'_>; 12] = [
+        ("a gateway", &|hello| sign(&gateway, Some(allowed), hello), "200", "200"),
+        ("a gateway's excluded client", &|hello| sign(&gateway, Some(excluded), hello), "403", "403"),
+        ("a manager", &|hello| sign(&manager, None, hello), "200", "200"),
+        ("no header", &|_| Vec::new(), "200", "403"),
+        ("a gateway as a manager", &|hello| sign(&gateway, None, hello), "200", "403"),
+        ("a cell as a manager", &|hello| sign(&cell, None, hello), "200", "403"),
+        ("no signature", &|_| proxy_protocol::header(allowed).unwrap(), "200", "refused"),
+        ("a cell", &|hello| sign(&cell, Some(allowed), hello), "200", "refused"),
+        ("another fleet", &|hello| sign(&stranger, Some(allowed), hello), "200", "refused"),
+        ("a removed gateway", &|hello| sign(&removed, Some(allowed), hello), "200", "refused"),
+        (
+            "another connection",
+            &|hello| sign(&gateway, Some(allowed), &vec![0; hello.len()]),
+            "200",
+            "refused",
+        ),
+        ("a changed address", &with_changed_address, "200", "refused"),
+    ];
+    for (case, make_header, expected, _) in cases {
+        assert_eq!(probe_with_header(&cluster, make_header).await, expected, "{case}, before");
+    }
+
+    cluster.fixture.settings.send_modify(|settings| settings.format = FORMAT_0_2);
+    for (case, make_header, _, expected) in cases {
+        assert_eq!(probe_with_header(&cluster, make_header).await, expected, "{case}");
+    }
     cluster.fixture.stop().await;
 }
 

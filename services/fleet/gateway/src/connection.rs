@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use base_handover::{HandoverSender, preamble, proxy_protocol};
 use base_ids::ClusterId;
+use base_mtls::TlsIdentity;
 use base_net::eviction::EvictionTicket;
 use base_net::tls::UNRECOGNIZED_NAME;
 use nix::sys::socket::setsockopt;
@@ -203,7 +204,7 @@ async fn route(
         state.explainer.explain(client, hello_bytes.clone(), &state.connection_tasks);
         return resolved.map(drop);
     }
-    let (name, hello_bytes, addresses) = resolved?;
+    let ResolvedConnection { name, header, first_bytes, addresses } = resolved?;
 
     let waiting =
         Box::pin(tokio::time::timeout(CLUSTER_SLOT_TIMEOUT, state.limits.acquire_cluster_slot(&name)));
@@ -213,12 +214,13 @@ async fn route(
     pending.leave();
 
     let client_ip = client_address.ip();
-    let connecting = Box::pin(connect(&name, &addresses, &state.backends, hello_bytes.is_empty()));
+    let connecting = Box::pin(connect(&name, &addresses, &state.backends, first_bytes.is_empty()));
     let (address, backend_use, transport) = connecting.await?;
     let down = &backend_use.down;
     match transport {
         BackendConnection::Handover(sender) => {
-            let mut handed_over = sender.send_connection(client, client_ip).await?;
+            let mut handed_over = sender.send_connection(client, client_ip, &header).await?;
+            drop(header);
             tokio::select! {
                 () = handed_over.closed() => {
                     let client = handed_over.into_stream()?;
@@ -237,7 +239,7 @@ async fn route(
         }
         BackendConnection::Proxied(mut cell) => {
             set_socket_options(&cell)?;
-            let first_bytes = [proxy_protocol::header(*client_address)?, hello_bytes].concat();
+            let first_bytes = [header, first_bytes].concat();
             cell.write_all(&first_bytes).await?;
             drop(first_bytes);
 
@@ -245,7 +247,8 @@ async fn route(
                 state.drain.wait_for_turn().await;
                 tokio::time::sleep_until(accepted_at + MIN_AGE_FOR_DRAIN).await;
                 // If the request fails, the connection still ends after the grace period.
-                let _ = tokio::time::timeout(CONNECT_TIMEOUT, request_close(address, *client_address)).await;
+                let request = request_close(&state.identity, address, *client_address);
+                let _ = tokio::time::timeout(CONNECT_TIMEOUT, request).await;
                 tokio::time::sleep(CLOSE_GRACE_PERIOD).await;
             };
 
@@ -262,14 +265,25 @@ async fn route(
     }
 }
 
-/// Reads the PROXY header and the ClientHello. Returns the name of the route, the bytes that the cell must get
-/// before the client's unread ones, and the cells.
+/// A connection whose cluster is known.
+struct ResolvedConnection {
+    /// The name of the route.
+    name: String,
+    /// The signed header that tells the cell the client's address.
+    header: Vec<u8>,
+    /// The bytes that the cell must get after the header, and before the client's unread ones.
+    first_bytes: Vec<u8>,
+    /// The cluster's cells.
+    addresses: Vec<SocketAddr>,
+}
+
+/// Reads the PROXY header and the ClientHello, and finds the cluster.
 async fn resolve(
     client: &mut TcpStream,
     client_address: &mut SocketAddr,
     pending: &EvictionTicket,
     state: &GatewayState,
-) -> Result<(String, Vec<u8>, Vec<SocketAddr>), RoutingError> {
+) -> Result<ResolvedConnection, RoutingError> {
     let deadline = Instant::now() + HELLO_TIMEOUT;
     if state.proxy_protocol_from.iter().any(|network| network.contains(&client_address.ip())) {
         let header = tokio::time::timeout_at(deadline, proxy_protocol::read_header(client));
@@ -315,7 +329,10 @@ async fn resolve(
         client.write_all(&UNRECOGNIZED_NAME).await?;
         return Err(RoutingError::UnknownName(server_name));
     };
-    Ok((name, first_bytes, addresses))
+
+    let following = [first_bytes.as_slice(), &hello.peeked].concat();
+    let header = preamble::signed_header(&state.identity, Some(*client_address), &following)?;
+    Ok(ResolvedConnection { name, header, first_bytes, addresses })
 }
 
 async fn unless_evicted<T>(
@@ -333,8 +350,9 @@ fn route_name(server_name: &str) -> String {
 }
 
 /// Asks a cell to close the connection of `client`. Only the cell can see when no request is running.
-async fn request_close(cell: SocketAddr, client: SocketAddr) -> io::Result<()> {
-    let request = [proxy_protocol::header(client)?.as_slice(), preamble::CLOSE].concat();
+async fn request_close(identity: &TlsIdentity, cell: SocketAddr, client: SocketAddr) -> io::Result<()> {
+    let header = preamble::signed_header(identity, Some(client), preamble::CLOSE)?;
+    let request = [header.as_slice(), preamble::CLOSE].concat();
     TcpStream::connect(cell).await?.write_all(&request).await
 }
 

@@ -26,6 +26,8 @@ pub struct ParsedHello {
     pub server_name: Option<String>,
     /// All bytes read so far. They are forwarded to the cell first.
     pub bytes: Vec<u8>,
+    /// The ClientHello, if it is still unread.
+    pub peeked: Vec<u8>,
 }
 
 /// Parses the ClientHello if it has arrived in one piece, as nearly all do. The bytes stay
@@ -40,7 +42,8 @@ pub async fn peek(stream: &TcpStream) -> Option<ParsedHello> {
     while !peeked.get_ref()[peeked.position() as usize..].is_empty() {
         acceptor.read_tls(&mut peeked).ok()?;
     }
-    Some(ParsedHello { server_name: server_name_of(&acceptor.accept().ok()??), bytes: Vec::new() })
+    let server_name = server_name_of(&acceptor.accept().ok()??);
+    Some(ParsedHello { server_name, bytes: Vec::new(), peeked: peeked.into_inner().to_vec() })
 }
 
 fn server_name_of(accepted: &Accepted) -> Option<String> {
@@ -65,7 +68,9 @@ pub async fn read(reader: &mut (impl AsyncRead + Unpin)) -> Result<ParsedHello, 
             acceptor.read_tls(&mut new_bytes).map_err(HelloError::Ended)?;
         }
         match acceptor.accept() {
-            Ok(Some(accepted)) => return Ok(ParsedHello { server_name: server_name_of(&accepted), bytes }),
+            Ok(Some(accepted)) => {
+                return Ok(ParsedHello { server_name: server_name_of(&accepted), bytes, peeked: Vec::new() });
+            }
             Ok(None) => {}
             Err((error, _alert)) => return Err(HelloError::Invalid(error)),
         }

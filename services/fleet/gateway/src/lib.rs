@@ -33,13 +33,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use base_mtls::TlsIdentity;
 use base_net::tasks::TaskGroup;
 use fleet_member::FleetLink;
-use fleet_model::fleet::FleetSettings;
 use futures::future::BoxFuture;
 pub use ipnet::IpNet;
 use tokio::net::TcpListener;
-use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -93,6 +92,7 @@ pub struct Gateway {
 
 /// State shared by all connections of a gateway.
 struct GatewayState {
+    identity: TlsIdentity,
     routes: RouteTable,
     cluster_addresses: AddressIndex,
     explainer: RefusalExplainer,
@@ -140,7 +140,6 @@ impl Gateway {
             if config.whole_loopback {
                 listen::add_whole_loopback(&mut listeners)?;
             }
-            let settings = link.settings.clone();
             let synced = CancellationToken::new();
             tasks.spawn(routes::follow(
                 link.clone(),
@@ -154,7 +153,7 @@ impl Gateway {
             let _ = tokio::time::timeout(INITIAL_SYNC_TIMEOUT, synced.cancelled()).await;
 
             let state_file = config.state_file.clone();
-            let gateway = Gateway::serve(config, listeners, routes, settings, tasks);
+            let gateway = Gateway::serve(config, listeners, routes, &link, tasks);
             tasks.spawn(report::run(gateway.clone(), link, state_file));
             Ok(gateway)
         })
@@ -164,13 +163,14 @@ impl Gateway {
         config: GatewayConfig,
         listeners: Vec<TcpListener>,
         routes: RouteTable,
-        settings: watch::Receiver<FleetSettings>,
+        link: &FleetLink,
         tasks: &TaskGroup,
     ) -> Gateway {
         let backends = BackendHealth::default();
-        tasks.spawn(probes::run(routes.clone(), backends.clone(), settings.clone()));
+        tasks.spawn(probes::run(routes.clone(), backends.clone(), link.settings.clone()));
         let state = Arc::new(GatewayState {
-            cluster_addresses: AddressIndex::new(&routes, settings),
+            identity: link.identity.clone(),
+            cluster_addresses: AddressIndex::new(&routes, link.settings.clone()),
             explainer: RefusalExplainer::new(),
             routes,
             backends,

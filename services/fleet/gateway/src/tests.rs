@@ -4,10 +4,11 @@ mod authorization;
 
 use std::collections::HashMap;
 use std::path::Path;
+use std::sync::LazyLock;
 
-use base_handover::HandoverListener;
-use base_handover::preamble::{self, Preamble};
+use base_handover::preamble::{self, HeaderSignature, Preamble};
 use base_handover::probe::{ProbeRequest, ProbeResponse};
+use base_handover::{HandoverListener, PeekableStream};
 use base_net::tls::UNRECOGNIZED_NAME;
 use base_poll::Wait;
 use fleet_model::fleet::{FleetRole, FleetSettings};
@@ -45,13 +46,22 @@ fn gateway(cells: &[SocketAddr], max_connections: usize) -> Gateway {
     routes.replace(HashMap::from([("c1.roadstead.local".to_owned(), cells.to_vec())]));
     let config = config(max_connections);
     let listeners = listen::bind_all(&config.listen).unwrap();
-    Gateway::serve(config, listeners, routes, settings(), &TaskGroup::new())
+    Gateway::serve(config, listeners, routes, &link(), &TaskGroup::new())
 }
 
-fn settings() -> watch::Receiver<FleetSettings> {
+/// Returns the link of a gateway. All of them have one identity, with which the fake cells verify signatures.
+fn link() -> FleetLink {
+    static IDENTITY: LazyLock<TlsIdentity> = LazyLock::new(|| {
+        let ca = base_net::pki::Ca::generate("fleet").unwrap();
+        fleet_pki::test_identity(&ca, FleetRole::Gateway, base_ids::FleetMemberId::generate()).unwrap()
+    });
     let mut settings = FleetSettings::default();
     settings.clusters.address_range = Some(fleet_model::AddressRange::LOOPBACK);
-    watch::channel(settings).1
+    FleetLink::fixed(IDENTITY.clone(), settings)
+}
+
+fn is_from_gateway(signature: &HeaderSignature) -> bool {
+    signature.is_of(&link().identity, &[fleet_pki::GATEWAY_ROLE])
 }
 
 /// Connects from `source` and sends `parts` in one write.
@@ -80,10 +90,10 @@ async fn wait_for_stats(gateway: &Gateway, condition: impl Fn(&GatewayStats) -> 
     wait.until("the statistics match", async || Ok(gateway.stats()), condition).await.unwrap();
 }
 
-/// Responds to health checks, and passes all other connections to the test.
+/// Responds to health checks, and passes all connections that the gateway has signed to the test.
 struct FakeCell {
     address: SocketAddr,
-    connections: mpsc::UnboundedReceiver<(Preamble, TcpStream)>,
+    connections: mpsc::UnboundedReceiver<(Preamble, PeekableStream<TcpStream>)>,
     /// Once canceled, the cell keeps its connections open but responds to no probe.
     hang: CancellationToken,
 }
@@ -98,20 +108,22 @@ impl FakeCell {
         let hang = cell.hang.clone();
         tokio::spawn(async move {
             loop {
-                let mut stream = listener.accept().await.unwrap().0;
+                let mut stream = PeekableStream::new(listener.accept().await.unwrap().0);
                 let sender = sender.clone();
                 let hang = hang.clone();
                 tokio::spawn(async move {
                     match preamble::read(&mut stream).await {
-                        Ok(Preamble::HealthCheck) => {
+                        Ok((Preamble::HealthCheck, _)) => {
                             while ProbeRequest::read(&mut stream).await.is_ok() {
                                 if !hang.is_cancelled() {
                                     let _ = stream.write_all(&ProbeResponse::default().encode()).await;
                                 }
                             }
                         }
-                        Ok(preamble) => drop(sender.send((preamble, stream))),
-                        Err(_) => {}
+                        Ok((preamble, signature)) if is_from_gateway(&signature) => {
+                            drop(sender.send((preamble, stream)));
+                        }
+                        _ => {}
                     }
                 });
             }
@@ -120,7 +132,7 @@ impl FakeCell {
         cell
     }
 
-    async fn accept(&mut self) -> (Preamble, TcpStream) {
+    async fn accept(&mut self) -> (Preamble, PeekableStream<TcpStream>) {
         soon(self.connections.recv()).await.unwrap()
     }
 }
@@ -177,7 +189,7 @@ async fn connection_without_the_name_of_a_cluster_is_routed_by_its_address() {
 
     let mut listeners = listen::bind_all(&config(64).listen).unwrap();
     listen::add_whole_loopback(&mut listeners).unwrap();
-    let gateway = Gateway::serve(config(64), listeners, routes, settings(), &TaskGroup::new());
+    let gateway = Gateway::serve(config(64), listeners, routes, &link(), &TaskGroup::new());
 
     let address = fleet_model::AddressRange::LOOPBACK.address_of(cluster);
     for (name, by_address) in [
@@ -254,8 +266,10 @@ async fn hands_socket_over_to_local_cell_with_a_wildcard_address() {
     let receive = async || soon(async { handover.accept().await?.receive_connection().await }).await.unwrap();
 
     let mut client = send(&gateway, LOAD_BALANCER, &[HEADER, &hello]).await;
-    let mut handed_over = receive().await;
+    let handed_over = receive().await;
     assert_eq!(handed_over.client_address().to_string(), "192.0.2.7");
+    let mut handed_over = PeekableStream::new(handed_over);
+    assert!(is_from_gateway(&soon(preamble::read_handed_over(&mut handed_over)).await.unwrap()));
     expect_bytes(&mut handed_over, &hello).await;
     assert_eq!(gateway.stats().open_connections, 1);
     handed_over.write_all(b"bye").await.unwrap();

@@ -8,13 +8,15 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use base_handover::preamble::{self, Preamble};
-use base_handover::{HandoverListener, HandoverReceiver};
+use base_handover::preamble::{self, HeaderSignature, Preamble};
+use base_handover::{HandoverListener, HandoverReceiver, PeekableStream};
 use base_ids::ClusterId;
 use base_net::deferred_auth::REJECTED_CERTIFICATE;
 use base_net::eviction::EvictionTicket;
 use base_net::limiter::PermitStream;
 use base_net::tls::UNRECOGNIZED_NAME;
+use fleet_model::version::FORMAT_0_2;
+use fleet_pki::{GATEWAY_ROLE, MANAGER_ROLE};
 use futures::future::{BoxFuture, OptionFuture};
 use rustls::server::Acceptor;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
@@ -118,9 +120,28 @@ async fn with_timeout<T>(step: impl Future<Output = io::Result<T>>) -> io::Resul
     tokio::time::timeout(HANDSHAKE_TIMEOUT, step).await.map_err(|_| io::ErrorKind::TimedOut)?
 }
 
+/// Until the upgrade is finalized, gateways and managers may be of release 0.1.0, which signs nothing.
+fn requires_signatures(shared: &CellState) -> bool {
+    shared.fleet_settings.borrow().format >= FORMAT_0_2
+}
+
+/// Refuses a connection that states a client's address, unless a gateway or a manager has signed it.
+///
+/// It must not go on with its own address instead, because that may be among the cluster's allowed sources.
+fn check_stated_address(signature: &HeaderSignature, shared: &CellState) -> io::Result<()> {
+    if signature.is_of(&shared.identity, &[GATEWAY_ROLE, MANAGER_ROLE]) {
+        return Ok(());
+    }
+    shared.clients.unsigned_addresses.fetch_add(1, Ordering::Relaxed);
+    Err(io::Error::new(
+        io::ErrorKind::PermissionDenied,
+        "no gateway or manager has signed the client's address",
+    ))
+}
+
 /// Returns `None` for a gateway's health check or close request, which has then been handled.
 async fn open_dialed(
-    mut stream: TcpStream,
+    stream: TcpStream,
     peer: IpAddr,
     permits: ConnectionPermits,
     shared: &Arc<CellState>,
@@ -129,11 +150,20 @@ async fn open_dialed(
     stream.set_nodelay(true)?;
 
     let peer = peer.to_canonical();
-    match with_timeout(preamble::read(&mut stream)).await? {
-        Preamble::Tls { client } => {
-            let proxied = client.map(|client| (peer, client));
-            let address = client.map_or(peer, |client| client.ip());
-            handshake(stream, address, client.is_none(), proxied, None, permits, shared).await.map(Some)
+    let mut stream = PeekableStream::new(stream);
+    let (preamble, signature) = with_timeout(preamble::read(&mut stream)).await?;
+    let is_required = requires_signatures(shared);
+    if is_required && !matches!(preamble, Preamble::Tls { client: None } | Preamble::HealthCheck) {
+        check_stated_address(&signature, shared)?;
+    }
+
+    match preamble {
+        Preamble::Tls { client: None } => {
+            let is_manager = !is_required || signature.is_of(&shared.identity, &[MANAGER_ROLE]);
+            handshake(stream, peer, is_manager, None, None, permits, shared).await.map(Some)
+        }
+        Preamble::Tls { client: Some(client) } => {
+            handshake(stream, client.ip(), false, Some((peer, client)), None, permits, shared).await.map(Some)
         }
         Preamble::TlsForCluster { client, cluster } => {
             let proxied = Some((peer, client));
@@ -160,6 +190,10 @@ async fn open_handed_over(
 ) -> io::Result<EstablishedConnection> {
     let stream = with_timeout(offer.receive_connection()).await?;
     let client_address = stream.client_address();
+    let mut stream = PeekableStream::new(stream);
+    if requires_signatures(shared) {
+        check_stated_address(&with_timeout(preamble::read_handed_over(&mut stream)).await?, shared)?;
+    }
     handshake(stream, client_address, false, None, None, permits, shared).await
 }
 
@@ -167,7 +201,7 @@ async fn open_handed_over(
 async fn handshake<S>(
     stream: S,
     client_address: IpAddr,
-    is_direct: bool,
+    is_manager: bool,
     proxied: Option<ProxiedClient>,
     addressed: Option<ClusterId>,
     permits: ConnectionPermits,
@@ -239,7 +273,7 @@ where
     let client = ConnectedClient {
         certificates: peer_certificates,
         address: client_address,
-        is_direct,
+        is_manager,
         gateway,
         ticket,
     };

@@ -1,7 +1,7 @@
 //! Responds to a gateway's health probes ([`base_handover::probe`]).
 //!
 //! The cell says which clusters it cannot serve. The gateway knows whether another replica can, and then asks the cell
-//! to send the clients away. The port is not authenticated, so a request for a cluster that the cell serves is ignored.
+//! to send the clients away. Probes are not authenticated, so a request for a cluster that the cell serves is ignored.
 //!
 //! Not here: deciding whether a replica serves (`maintenance::serving`).
 
@@ -10,6 +10,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base_handover::PeekableStream;
 use base_handover::probe::{ProbeRequest, ProbeResponse};
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
@@ -22,7 +23,11 @@ use crate::state::CellState;
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Responds to probes until the connection fails.
-pub(crate) async fn respond(mut stream: TcpStream, gateway: IpAddr, cell: &CellState) -> io::Result<()> {
+pub(crate) async fn respond(
+    mut stream: PeekableStream<TcpStream>,
+    gateway: IpAddr,
+    cell: &CellState,
+) -> io::Result<()> {
     let mut reported: Option<Arc<ServingReport>> = None;
     loop {
         let exchange = async {

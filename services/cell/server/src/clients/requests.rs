@@ -40,9 +40,8 @@ const DEPARTURE_GRACE_PERIOD: Duration = Duration::from_secs(1);
 pub(crate) struct ConnectedClient {
     pub(crate) certificates: PeerCertificates,
     pub(crate) address: IpAddr,
-    /// True if the client is a fleet member that did not come through a gateway, such as the manager's proxy. The
-    /// allowed sources do not apply to it.
-    pub(crate) is_direct: bool,
+    /// True if the client is a manager that did not come through a gateway. The allowed sources do not apply to it.
+    pub(crate) is_manager: bool,
     /// The gateway that copies the connection's bytes, if any.
     pub(crate) gateway: Option<IpAddr>,
     pub(crate) ticket: EvictionTicket,
@@ -98,7 +97,7 @@ pub(crate) async fn serve<S>(
 ) where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    let ConnectedClient { certificates, address, is_direct, gateway, ticket } = client;
+    let ConnectedClient { certificates, address, is_manager, gateway, ticket } = client;
     let departure = shared.clients.departure_token(id, gateway);
     let metrics = shared.metrics.clone();
     frontend.policy.initialize(|| Some(shared.replicas.assignment(id)?.spec.settings), &shared.egress);
@@ -107,7 +106,7 @@ pub(crate) async fn serve<S>(
     let handler = move |mut request: Request| {
         request.extensions_mut().insert(ClientAddress(address));
         let credentials = RequestCredentials { peer_certificates: &peer, headers: request.headers() };
-        let excluded = (!is_direct && !policy.admits(address, &credentials, &request)).then_some(address);
+        let excluded = (!is_manager && !policy.admits(address, &credentials, &request)).then_some(address);
         let response = handle_request(shared.clone(), id, peer.clone(), ticket.clone(), excluded, request);
         shared.clients.requests.track_future(response)
     };
@@ -117,7 +116,7 @@ pub(crate) async fn serve<S>(
         frontend.policy.until_excluded(address).await;
         let is_node = RequestCredentials { peer_certificates: &certificates, headers: &Default::default() }
             .are_of_node();
-        if !is_direct && !is_node {
+        if !is_manager && !is_node {
             close.cancel();
         }
         std::future::pending::<()>().await;

@@ -171,6 +171,11 @@ pub(crate) fn collect(cell: &Arc<CellState>) -> MetricSet {
         "Unauthenticated connections that were closed to make room for newer ones",
         cell.clients.evictions.load(std::sync::atomic::Ordering::Relaxed),
     );
+    metrics.counter(
+        &name("unsigned_connections"),
+        "Connections that were refused because no gateway or manager had signed their client's address",
+        cell.clients.unsigned_addresses.load(std::sync::atomic::Ordering::Relaxed),
+    );
     metrics.labeled_gauge(&name("replicas"), "Replicas on this cell", "state", stats.replicas);
     for (suffix, help, value) in [
         ("leaders", "Open replicas that lead their cluster", stats.leaders),

@@ -70,6 +70,8 @@ pub(crate) struct ClientConnections {
     pub(crate) handshakes: KeyedLimiter<ClusterId>,
     /// Number of connections that any pool has evicted.
     pub(crate) evictions: AtomicU64,
+    /// Number of connections that stated a client's address without a valid signature.
+    pub(crate) unsigned_addresses: AtomicU64,
     /// Canceled when the cell stops. It closes the listeners and, gracefully, every connection.
     pub(crate) stopping: CancellationToken,
     /// The requests that have no response yet.
@@ -123,6 +125,7 @@ impl ClientConnections {
             authenticated: KeyedLimiter::new(max_connections),
             handshakes: KeyedLimiter::new(MAX_CONCURRENT_HANDSHAKES),
             evictions: AtomicU64::new(0),
+            unsigned_addresses: AtomicU64::new(0),
             stopping: tasks.stopping().child_token(),
             requests: TaskTracker::new(),
             proxied: Mutex::default(),

@@ -12,7 +12,7 @@ use base_handover::proxy_protocol;
 use base_net::tasks::TaskGroup;
 use dev_matrix::Matrix;
 
-use super::{DIRECT, FakeCell, HEADER, LOAD_BALANCER, NAME, config, send, settings, wait_for_stats};
+use super::{DIRECT, FakeCell, HEADER, LOAD_BALANCER, NAME, config, link, send, wait_for_stats};
 use crate::hello::tests::client_hello;
 use crate::{Gateway, RouteTable, listen};
 
@@ -58,7 +58,7 @@ async fn every_kind_of_connection_from_every_source() {
     ]));
     let config = config(1024);
     let listeners = listen::bind_all(&config.listen).unwrap();
-    let gateway = Gateway::serve(config, listeners, routes, settings(), &TaskGroup::new());
+    let gateway = Gateway::serve(config, listeners, routes, &link(), &TaskGroup::new());
 
     let hello = client_hello(NAME);
     let binary_header = proxy_protocol::header("192.0.2.7:99".parse().unwrap()).unwrap();

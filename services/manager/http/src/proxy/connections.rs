@@ -7,10 +7,12 @@ use std::time::{Duration, Instant};
 use axum::body::Body;
 use axum::http::{Request, Response};
 use base_ids::ClusterId;
+use base_mtls::TlsIdentity;
 use hyper::body::Incoming;
 use hyper::client::conn::http2::{self, SendRequest};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use parking_lot::Mutex;
+use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
@@ -58,6 +60,9 @@ pub(crate) struct ProxyTarget {
     /// In order of preference.
     pub(crate) addresses: Vec<SocketAddr>,
     pub(crate) ca_pem: String,
+    /// The manager's identity, which exempts it from the cluster's allowed sources. `None` if the addresses are those of
+    /// gateways.
+    pub(crate) signer: Option<TlsIdentity>,
 }
 
 struct CachedConnection {
@@ -154,7 +159,7 @@ pub(super) async fn connect_tls(
         let attempt = async {
             let stream = TcpStream::connect(address).await?;
             stream.set_nodelay(true)?;
-            tls.connect(name.clone(), stream).await
+            handshake(&tls, name.clone(), stream, target.signer.as_ref()).await
         };
         let outcome = tokio::time::timeout(CONNECT_TIMEOUT, attempt).await;
         match outcome.unwrap_or_else(|_| Err(std::io::ErrorKind::TimedOut.into())) {
@@ -163,4 +168,23 @@ pub(super) async fn connect_tls(
         }
     }
     Err(last_error.map_or(LinkError::NoRoute, LinkError::Connect))
+}
+
+/// Performs the TLS handshake. With a `signer`, a header with its signature of the ClientHello comes first.
+async fn handshake(
+    tls: &TlsConnector,
+    name: ServerName<'static>,
+    stream: TcpStream,
+    signer: Option<&TlsIdentity>,
+) -> std::io::Result<TlsStream<TcpStream>> {
+    let Some(signer) = signer else { return tls.connect(name, stream).await };
+
+    let mut hello = Vec::new();
+    // Writing to a vector cannot fail.
+    let mut connecting = tls.connect_with(name, stream, |connection| drop(connection.write_tls(&mut hello)));
+    let header = base_handover::preamble::signed_header(signer, None, &hello)?;
+    if let Some(stream) = connecting.get_mut() {
+        stream.write_all(&[header, hello].concat()).await?;
+    }
+    connecting.await
 }

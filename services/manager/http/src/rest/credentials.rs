@@ -311,6 +311,7 @@ pub(super) async fn create(
             false => state.routes.addresses(cluster.id),
         },
         ca_pem: created.ca_pem,
+        signer: (!through_gateway).then(|| state.identity.clone()),
     };
 
     // Skip the check for a token that could expire during it.

@@ -79,6 +79,7 @@ pub(super) async fn forward(
         addresses: state.routes.addresses(ctx.cluster.id),
         server_name: ctx.cluster.server_name.clone(),
         ca_pem,
+        signer: Some(state.identity.clone()),
     };
     let uri = upstream_uri(request.uri(), &ctx.cluster.server_name).ok_or(ApiError::NotFound("path"))?;
 
