@@ -1,4 +1,4 @@
-//! The admin port of a service: `/metrics`, `/livez` and `/readyz` over plain HTTP.
+//! The admin port of a service: `/metrics`, `/livez`, `/readyz` and `/readyz/rollout` over plain HTTP.
 //!
 //! Start with [`AdminServer::bind`]. Components add their metrics with [`AdminServer::add_collector`]. The
 //! port has no authentication, so it serves nothing secret and changes nothing.
@@ -79,6 +79,7 @@ struct AdminState {
     is_ready: AtomicBool,
     collectors: Mutex<Vec<Callback<MetricSet>>>,
     readiness_checks: Mutex<Vec<Callback<Result<(), String>>>>,
+    rollout_checks: Mutex<Vec<Callback<Result<(), String>>>>,
     /// Allows one scrape at a time, because collectors may query a database.
     scrape_lock: tokio::sync::Mutex<()>,
 }
@@ -100,6 +101,7 @@ impl AdminServer {
             let router = Router::new()
                 .route("/livez", get(async || "ok\n"))
                 .route("/readyz", get(readiness))
+                .route("/readyz/rollout", get(rollout_readiness))
                 .route("/clock", get(clock::serve))
                 .route("/metrics", get(metrics))
                 .with_state(server.state.clone());
@@ -133,6 +135,14 @@ impl AdminServer {
     {
         self.state.readiness_checks.lock().push(Box::new(move || check().boxed()));
     }
+
+    /// Adds a condition for `/readyz/rollout`, which says that the service is ready and that another one may stop.
+    pub fn add_rollout_check<F>(&self, check: impl Fn() -> F + Send + Sync + 'static)
+    where
+        F: Future<Output = Result<(), String>> + Send + 'static,
+    {
+        self.state.rollout_checks.lock().push(Box::new(move || check().boxed()));
+    }
 }
 
 /// Runs all callbacks concurrently. A result is `None` if its callback timed out.
@@ -151,8 +161,19 @@ async fn readiness(State(state): State<Arc<AdminState>>) -> (StatusCode, String)
     if !state.is_ready.load(Ordering::Relaxed) {
         return (StatusCode::SERVICE_UNAVAILABLE, "the service is starting or stopping\n".to_owned());
     }
+    run_checks(&state.readiness_checks).await
+}
+
+async fn rollout_readiness(state: State<Arc<AdminState>>) -> (StatusCode, String) {
+    match readiness(state.clone()).await {
+        (StatusCode::OK, _) => run_checks(&state.rollout_checks).await,
+        not_ready => not_ready,
+    }
+}
+
+async fn run_checks(checks: &Mutex<Vec<Callback<Result<(), String>>>>) -> (StatusCode, String) {
     let timed_out = || Err("a readiness check timed out".to_owned());
-    let results = run_all(&state.readiness_checks).await;
+    let results = run_all(checks).await;
     match results.into_iter().try_for_each(|result| result.unwrap_or_else(timed_out)) {
         Ok(()) => (StatusCode::OK, "ok\n".to_owned()),
         Err(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")),
@@ -207,7 +228,11 @@ mod tests {
         let admin = start(&tasks).await;
         assert!(request(&admin, "GET /livez").await.starts_with("HTTP/1.1 200"));
         assert!(request(&admin, "GET /readyz").await.starts_with("HTTP/1.1 503"));
+        assert!(request(&admin, "GET /readyz/rollout").await.starts_with("HTTP/1.1 503"));
         admin.set_ready(true);
+        assert!(request(&admin, "GET /readyz/rollout").await.starts_with("HTTP/1.1 200"));
+        admin.add_rollout_check(|| async { Err("a replica is behind".to_owned()) });
+        assert!(request(&admin, "GET /readyz/rollout").await.starts_with("HTTP/1.1 503"));
         assert!(request(&admin, "GET /readyz").await.starts_with("HTTP/1.1 200"));
         admin.add_readiness_check(|| async { Err("the database is unreachable".to_owned()) });
         let response = request(&admin, "GET /readyz").await;

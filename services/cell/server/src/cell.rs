@@ -30,6 +30,7 @@ use crate::format;
 use crate::lifecycle::backups::BackupReplicas;
 use crate::lifecycle::{divergence, hibernate, history, keys, repair, wake};
 use crate::limits::STOP_TIMEOUT;
+use crate::maintenance::rollout::RolloutCheck;
 use crate::maintenance::{leadership, metrics, serving, share_access, store};
 use crate::peers::PeerNetwork;
 use crate::process::connections::ClientConnections;
@@ -56,6 +57,7 @@ const EXIT_DELAY: Duration = Duration::from_millis(500);
 #[derive(Clone)]
 pub struct Cell {
     shared: Arc<CellState>,
+    rollout: Arc<RolloutCheck>,
     _watchdog: Option<Arc<Watchdog>>,
     pub rpc_address: SocketAddr,
     pub api_address: SocketAddr,
@@ -218,7 +220,8 @@ impl Cell {
         tasks.spawn(wake::run_timers(shared.clone()));
         tasks.spawn(clouds.clone().follow_settings());
         tasks.spawn(clouds.refresh_descriptions());
-        Ok(Cell { shared, _watchdog: watchdog, rpc_address, api_address })
+        let rollout = Arc::new(RolloutCheck::new(shared.clone(), link.awaited_replicas.clone()));
+        Ok(Cell { shared, rollout, _watchdog: watchdog, rpc_address, api_address })
     }
 
     /// Resolves with an error message when the disk of the write-ahead log fails.
@@ -269,7 +272,7 @@ impl Cell {
 
     /// Adds the cell's metrics to `admin`.
     ///
-    /// The cell is not ready while its disk is stalled.
+    /// The cell is not ready while its disk is stalled. A rollout must also wait until its replicas have caught up.
     pub fn register_metrics(&self, admin: &AdminServer) {
         let cell = self.shared.clone();
         admin.add_collector(move || std::future::ready(metrics::collect(&cell)));
@@ -278,6 +281,12 @@ impl Cell {
         admin.add_readiness_check(move || {
             let is_stalled = peers.own_health().disk_stalled;
             std::future::ready(if is_stalled { Err("the disk does not respond".to_owned()) } else { Ok(()) })
+        });
+
+        let rollout = self.rollout.clone();
+        admin.add_rollout_check(move || {
+            let rollout = rollout.clone();
+            async move { rollout.run().await }
         });
     }
 }

@@ -229,6 +229,9 @@ impl Member {
         if let Ok(address) = response.resolved_rpc_address.parse() {
             send_if_changed(&link.rpc_address, Some(address));
         }
+        if response.awaited_replicas.is_some() {
+            send_if_changed(&link.awaited_replicas, response.awaited_replicas);
+        }
         let Some(update) = &response.settings else { return Ok(false) };
         state.record.apply(update)?;
         state.settings_digest.clone_from(&update.digest);

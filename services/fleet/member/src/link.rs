@@ -32,6 +32,9 @@ pub struct FleetLink {
     pub secrets: watch::Receiver<Option<FleetSecrets>>,
     /// This member's advertised gRPC address as a manager resolved it. `None` until the first heartbeat.
     pub rpc_address: watch::Receiver<Option<SocketAddr>>,
+    /// The number of replicas of this cell's [predecessors](FleetSettings::predecessors_of) that are still to be rebuilt.
+    /// `None` until a manager has reported it.
+    pub awaited_replicas: watch::Receiver<Option<u32>>,
     /// The history of the member's disk. It is empty unless the process reports it.
     pub disk: watch::Receiver<DiskHistory>,
     /// The member's name. `None` for a [fixed](FleetLink::fixed) link.
@@ -47,6 +50,7 @@ pub(crate) struct LinkState {
     pub(crate) settings: watch::Sender<FleetSettings>,
     pub(crate) secrets: watch::Sender<Option<FleetSecrets>>,
     pub(crate) rpc_address: watch::Sender<Option<SocketAddr>>,
+    pub(crate) awaited_replicas: watch::Sender<Option<u32>>,
     pub(crate) disk: watch::Sender<DiskHistory>,
     configured_managers: Vec<HostPort>,
     dedicated: bool,
@@ -79,6 +83,7 @@ impl FleetLink {
             settings: watch::Sender::new(settings),
             secrets: watch::Sender::new(None),
             rpc_address: watch::Sender::new(None),
+            awaited_replicas: watch::Sender::new(None),
             disk: watch::Sender::default(),
             configured_managers: managers,
             dedicated,
@@ -89,6 +94,7 @@ impl FleetLink {
             settings: shared.settings.subscribe(),
             secrets: shared.secrets.subscribe(),
             rpc_address: shared.rpc_address.subscribe(),
+            awaited_replicas: shared.awaited_replicas.subscribe(),
             disk: shared.disk.subscribe(),
             name: None,
             clock: FleetClock::new(base_clock::SystemClock::shared()),

@@ -149,6 +149,16 @@ pub struct FleetSettings {
     pub is_drill: bool,
 }
 
+impl FleetSettings {
+    /// Returns the other cells that advertise the same DNS name as `cell`, such as the earlier cells of its pod. Returns
+    /// `None` if `cell` has not registered yet.
+    pub fn predecessors_of(&self, cell: CellId) -> Option<Vec<CellId>> {
+        let name = &self.cells.iter().find(|other| other.id == cell)?.rpc.name;
+        let namesakes = self.cells.iter().filter(|other| name.is_some() && other.rpc.name == *name);
+        Some(namesakes.map(|other| other.id).filter(|id| *id != cell).collect())
+    }
+}
+
 /// The addresses of a cell's two ports, and its zone.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CellAddresses {

@@ -4,7 +4,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base_ids::{CellId, ClusterId, ParseIdError};
+use base_ids::{CellId, ParseIdError};
 use fleet_rpc::membership_server::Membership;
 use fleet_rpc::{
     ChangeMembershipRequest, ChangeMembershipResponse, CheckReplicasRequest, CheckReplicasResponse,
@@ -18,11 +18,8 @@ use tonic::{Request, Response, Status};
 use crate::cluster::hosted::HostedCluster;
 use crate::error::run_to_completion;
 use crate::lifecycle::assign;
-use crate::replicas::state::ReplicaState;
+use crate::maintenance::rollout::{MAX_CONCURRENT_CHECKS, has_caught_up};
 use crate::state::CellState;
-
-/// Maximum number of replicas checked concurrently. Each check is one round trip to the leader.
-const MAX_CONCURRENT_CHECKS: usize = 64;
 
 /// Replicas that have not been checked by then count as not ready. It is shorter than the manager's timeout.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(7);
@@ -124,26 +121,13 @@ impl Membership for MembershipService {
         &self,
         request: Request<CheckReplicasRequest>,
     ) -> RpcResult<CheckReplicasResponse> {
-        let check = |id: String| async move { is_ready(&self.0, id.parse().ok()?).await.then_some(id) };
+        let check = |id: String| async move { has_caught_up(&self.0, id.parse().ok()?).await.then_some(id) };
         let checks =
             stream::iter(request.into_inner().cluster_ids).map(check).buffer_unordered(MAX_CONCURRENT_CHECKS);
         let checked: Vec<Option<String>> =
             checks.take_until(tokio::time::sleep(CHECK_TIMEOUT)).collect().await;
         Ok(Response::new(CheckReplicasResponse { ready: checked.into_iter().flatten().collect() }))
     }
-}
-
-/// Returns true if this cell's replica serves and has caught up. A hibernated one has, because a leader wakes a follower that
-/// lags, and does not hibernate before it has caught up.
-async fn is_ready(cell: &CellState, id: ClusterId) -> bool {
-    if cell.host.stalled_for().is_some() || cell.serving_report().obstacles.contains_key(&id) {
-        return false;
-    }
-    let hosted = match cell.replicas.state(id) {
-        ReplicaState::Open(hosted) => hosted,
-        state => return matches!(state, ReplicaState::Hibernated(_)),
-    };
-    hosted.group().membership().is_voter && hosted.group().read_index().await.is_ok()
 }
 
 fn parse_id<T: FromStr<Err = ParseIdError>>(text: &str) -> Result<T, Status> {
