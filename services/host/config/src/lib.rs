@@ -5,6 +5,7 @@
 //!
 //! Not here: running a role (`host-roles`).
 
+mod kubernetes;
 mod manager;
 mod member;
 mod stall_timeout;
@@ -24,6 +25,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 pub use host_installer::{default_data_dir, default_path};
+pub use kubernetes::{KubernetesSection, ServiceAccountRule};
 pub use manager::{BackupSection, ClientsSection, DatabaseSection, MailSection, ManagerFile};
 pub use member::{
     AllowPathsSection, CellFile, GatewayFile, LocalBackupSection, MemberSettings, ProviderEntry,
@@ -99,6 +101,12 @@ pub fn local_admin_address(role: FleetRole) -> SocketAddr {
     };
     let default = SocketAddr::from(([127, 0, 0, 1], default_admin_port(role)));
     configured.unwrap_or(default)
+}
+
+/// Returns the host that replaces a wildcard in advertised addresses, if the environment names one. The pods of a
+/// StatefulSet share their configuration file, but not their DNS name.
+fn advertised_host_from_env() -> Option<String> {
+    std::env::var("ROADSTEAD_ADVERTISE_HOST").ok().filter(|host| !host.is_empty())
 }
 
 fn host_name() -> String {

@@ -23,6 +23,7 @@ use manager_server::{
 };
 use serde::{Deserialize, Serialize};
 
+use super::kubernetes::KubernetesSection;
 use super::member::{EgressSection, ProxyProtocolSection};
 use super::values::{ByteSize, TimeSpan};
 use super::{
@@ -64,6 +65,7 @@ pub struct ManagerFile {
     pub sign_up_rules: SignUpRules,
     pub clients: Option<ClientsSection>,
     pub documentation_url: Option<String>,
+    pub kubernetes: Option<KubernetesSection>,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -294,8 +296,20 @@ impl ManagerFile {
         let flush_interval = self.backup.as_ref().and_then(|backup| backup.flush_interval);
         let backup_with_shards = self.backup.as_ref().filter(|_| !self.shards.is_empty());
         let mut option_names = self.backup.iter().flat_map(|backup| backup.options.keys());
+        let pod_rules = || self.kubernetes.iter().flat_map(|section| section.service_accounts.values());
 
         let rules = [
+            (
+                pod_rules().all(|rule| rule.role != FleetRole::Manager),
+                "a role in kubernetes.serviceAccounts must be cell, gateway or provider",
+            ),
+            (
+                pod_rules().all(|rule| {
+                    rule.shard.is_default()
+                        || (rule.role == FleetRole::Cell && self.shards.contains_key(&rule.shard))
+                }),
+                "a shard in kubernetes.serviceAccounts needs the role cell, and must be listed in shards",
+            ),
             (
                 database.url.is_none() || database.url_file.is_none(),
                 "set only one of database.url and database.urlFile",
@@ -425,6 +439,9 @@ impl ManagerFile {
         if let Some(address) = self.fleet_port().known_address() {
             return Ok(address.host().to_owned());
         }
+        if let Some(host) = super::advertised_host_from_env() {
+            return Ok(host);
+        }
         let source = DEFAULT_ROUTE_PROBES.iter().find_map(|probe| source_address(probe.parse().ok()?).ok());
         Ok(source.context("this machine has no default route; set fleet.advertise")?.to_string())
     }
@@ -545,6 +562,7 @@ impl ManagerFile {
             sign_up_rules: self.sign_up_rules,
             clients: self.clients.as_ref().map(ClientsSection::to_clients_config).transpose()?,
             documentation_url: self.documentation_url.clone(),
+            pod_verifier: None,
             compare_clocks: true,
             starts_members: false,
             id: FleetMemberId::generate(),

@@ -103,7 +103,10 @@ impl MemberSettings {
         let host = match self.rpc.as_ref().and_then(Port::known_address) {
             Some(address) => address.host().to_owned(),
             None if ports.iter().flatten().all(|port| port.known_address().is_some()) => String::new(),
-            None => self.source_address().await?.to_string(),
+            None => match super::advertised_host_from_env() {
+                Some(host) => host,
+                None => self.source_address().await?.to_string(),
+            },
         };
         // The port that the kernel picks for port 0 is not known before it is bound.
         let is_known = |port: &&Port| port.advertise.is_some() || port.listen.port() != 0;

@@ -8,6 +8,7 @@ use base_files::{DiskProbe, remove_if_present, write_private};
 use base_net::tasks::TaskGroup;
 use fleet_model::fleet::FleetRole;
 use host_config::ManagerFile;
+use host_kubernetes::HostCluster;
 use manager_server::Manager;
 
 use super::process::ServiceProcess;
@@ -26,6 +27,13 @@ pub(crate) async fn run(args: &RunOptions) -> Result<()> {
     if config.admin_address.is_none() {
         config.admin_address = Some(process.admin.address().into());
     }
+    let mut kubernetes = None;
+    if let Some(section) = &file.kubernetes {
+        let cluster = HostCluster::connect()?;
+        config.pod_verifier = Some(cluster.pod_verifier(section.clone()));
+        kubernetes = Some((cluster, section.ca_config_map.clone()));
+    }
+
     let manager = tokio::select! {
         manager = Manager::start(config, SystemClock::shared(), &process.tasks) => manager?,
         () = process.signals.recv() => return Ok(()),
@@ -33,6 +41,9 @@ pub(crate) async fn run(args: &RunOptions) -> Result<()> {
     manager.register_metrics(&process.admin);
     manager.set_disk_probe(DiskProbe::start(layout.root())?);
     maintain_client_files(&file, &manager, &process.tasks)?;
+    if let Some((cluster, config_map)) = kubernetes {
+        process.tasks.spawn(cluster.publish_ca(config_map, manager.clone()));
+    }
     process.report_ready(&())?;
     let outcome = tokio::select! {
         () = process.signals.recv() => Ok(()),

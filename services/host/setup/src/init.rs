@@ -160,7 +160,11 @@ pub fn load_or_create_password(file: &Path) -> Result<SecretString> {
 }
 
 fn random_password() -> Result<SecretString> {
-    let mut bytes = [0u8; 18];
+    random_hex::<18>()
+}
+
+pub(crate) fn random_hex<const BYTES: usize>() -> Result<SecretString> {
+    let mut bytes = [0u8; BYTES];
     std::fs::File::open("/dev/urandom")
         .and_then(|mut file| file.read_exact(&mut bytes))
         .context("failed to read random bytes")?;

@@ -145,11 +145,7 @@ async fn enroll(
     // A member that joins again keeps its name.
     let previous_name = Member::load(&data_dir, &[])?.map(|member| member.name());
 
-    let mut listeners = Vec::new();
-    for Port { listen, .. } in settings.rpc.iter().chain(&settings.api) {
-        listeners
-            .push(TcpListener::bind(listen).await.with_context(|| format!("cannot listen on {listen}"))?);
-    }
+    let listeners = bind_advertised_ports(&settings).await?;
 
     let options = JoinOptions {
         managers: settings.managers.clone(),
@@ -168,6 +164,16 @@ async fn enroll(
         write_identity(&member, &ProviderFile::load(path)?)?;
     }
     Ok((member, service, data_dir))
+}
+
+/// Returns the listeners on which the manager verifies that the advertised addresses lead here.
+pub(crate) async fn bind_advertised_ports(settings: &MemberSettings) -> Result<Vec<TcpListener>> {
+    let mut listeners = Vec::new();
+    for Port { listen, .. } in settings.rpc.iter().chain(&settings.api) {
+        listeners
+            .push(TcpListener::bind(listen).await.with_context(|| format!("cannot listen on {listen}"))?);
+    }
+    Ok(listeners)
 }
 
 /// Replaces the error that gRPC reports when it receives an ordinary HTTP response, as from the REST API's port.

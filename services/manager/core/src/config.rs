@@ -17,6 +17,7 @@ use manager_db::DatabaseUrl;
 use tenant_outbound::EgressConfig;
 
 use crate::mail::MailConfig;
+use crate::pods::PodVerifier;
 use crate::problem::ApiError;
 
 /// Configuration of a manager: its identity, addresses and database, and the fleet's settings.
@@ -74,6 +75,8 @@ pub struct ManagerConfig {
     pub clients: Option<ClientsConfig>,
     /// The address of the documentation for tenants, to which the console links.
     pub documentation_url: Option<String>,
+    /// Lets pods enroll with their service account tokens. `None` outside Kubernetes.
+    pub pod_verifier: Option<Arc<dyn PodVerifier>>,
     /// If false, the manager trusts its own clock and reads no other. It is for tests that move a manual clock.
     pub compare_clocks: bool,
     /// True if this process starts the cells and the gateway after the manager, which therefore cannot wait for them.

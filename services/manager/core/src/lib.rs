@@ -19,6 +19,7 @@ pub mod fleet_key;
 pub mod leases;
 pub mod mail;
 pub mod parties;
+pub mod pods;
 pub mod problem;
 pub mod provider_rules;
 pub mod rate_limit;

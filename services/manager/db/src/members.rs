@@ -165,14 +165,16 @@ impl ManagerDb {
         self.run(sql("DELETE FROM fleet_members WHERE id = $1").bind(id.to_string())).await.map(drop)
     }
 
-    /// Uses up a token and stores the member, or does neither. Returns false if the token was deleted or used
-    /// with another key in the meantime.
-    pub async fn enroll(&self, token_id: &str, row: &MemberRow) -> Result<bool, DbError> {
+    /// Uses up a token, if the member has one, and stores the member, or does neither. Returns false if the token was
+    /// deleted or used with another key in the meantime.
+    pub async fn enroll(&self, token_id: Option<&str>, row: &MemberRow) -> Result<bool, DbError> {
         let mut tx = self.begin().await?;
         let claim = sql(
             "UPDATE enrollment_tokens SET used_by_key_hash = $2 WHERE id = $1 AND used_by_key_hash IN ('', $2)",
         );
-        if tx.run(claim.bind(token_id).bind(&row.key_hash)).await? == 0 {
+        if let Some(token_id) = token_id
+            && tx.run(claim.bind(token_id).bind(&row.key_hash)).await? == 0
+        {
             return Ok(false);
         }
         tx.run(upsert_member(row)).await?;
@@ -181,6 +183,18 @@ impl ManagerDb {
         tx.run(never_seen.bind(row.member.id.to_string())).await?;
         tx.commit().await?;
         Ok(true)
+    }
+
+    /// Gives a cell another name, and marks it as lost.
+    pub async fn rename_lost_cell(&self, id: CellId, name: &str) -> Result<(), DbError> {
+        let mut tx = self.begin().await?;
+        for statement in [
+            "UPDATE fleet_members SET name = $2 WHERE id = $1",
+            "UPDATE cells SET name = $2, state = 'lost' WHERE id = $1",
+        ] {
+            tx.run(sql(statement).bind(id).bind(name)).await?;
+        }
+        tx.commit().await
     }
 
     pub async fn removed_members(&self) -> Result<Vec<FleetMemberId>, DbError> {

@@ -60,6 +60,7 @@ pub use manager_core::authority::{FleetInit, is_initialized};
 pub use manager_core::config::{ClientsConfig, HttpsConfig, ManagerConfig};
 pub use manager_core::error::ManagerError;
 pub use manager_core::mail::{MailConfig, MailDestination};
+pub use manager_core::pods::{PodGrant, PodTokenError, PodVerifier};
 pub use manager_db::{DatabaseUrl, DbError, ParseDatabaseUrlError};
 pub use manager_http::https::HttpsError;
 pub use manager_identity::auth::password::PasswordError;
@@ -111,6 +112,11 @@ impl Manager {
     /// Returns the trusted fleet CAs. There are two during a rotation.
     pub fn ca_bundle_pem(&self) -> String {
         self.state.authority.bundle_pem()
+    }
+
+    /// Returns the value of `--ca-hash` in a join command.
+    pub fn ca_hash(&self) -> String {
+        self.state.authority.current().ca_hash.clone()
     }
 
     /// Issues a certificate from the fleet CA, for a cloud provider that this process sets up itself.

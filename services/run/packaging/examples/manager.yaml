@@ -169,3 +169,20 @@ backup:
 #  public:
 #    # Like backup.credentialsFile, for the cells of this shard. Default: each machine's own cloud credentials.
 #    credentialsFile: /etc/roadstead/shard-public-credentials.yaml
+
+# For a manager in a Kubernetes pod. The pods of these service accounts in its namespace enroll with their own tokens.
+# The Helm chart writes this section; see docs/operations/helm.md.
+#kubernetes:
+#  # The ConfigMap in which the manager publishes the fleet CA.
+#  caConfigMap: fleet-ca
+#  # The label of a Node that has its zone. Default: all members are in the zone `default`.
+#  zoneLabel: topology.kubernetes.io/zone
+#  serviceAccounts:
+#    fleet-cell-public:
+#      role: cell
+#      # Default: default.
+#      shard: public
+#    fleet-provider-aws:
+#      role: provider
+#      # Default: the name of the pod.
+#      name: aws

@@ -105,6 +105,7 @@ fn run_in_runtime(cli: Cli, version: &'static str) -> Result<()> {
             | CliCommand::Manager(_)
             | CliCommand::Gateway(_)
             | CliCommand::Provider(_)
+            | CliCommand::Pod(_)
             | CliCommand::Client(ClientCommand::Fleet(_) | ClientCommand::Cell(_))
     );
     if holds_keys {
@@ -163,6 +164,7 @@ async fn run(cli: Cli, version: &'static str, confinement: Confinement) -> Resul
         CliCommand::Provider(ProviderCommand::Join(args)) => join::run(FleetRole::Provider, args).await,
         CliCommand::Provider(ProviderCommand::Run(args)) => run_role(FleetRole::Provider, args).await,
         CliCommand::CloudLocal { config } => host_roles::cloud_local::run(config).await,
+        CliCommand::Pod(command) => host_setup::pod::run(command).await,
         CliCommand::Node(command) => host_node::run(command).await,
         CliCommand::Client(ClientCommand::Fleet(ClientArgs { verb: FleetCommand::Init(args), .. })) => {
             init::run(args).await

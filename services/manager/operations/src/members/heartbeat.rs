@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use base_ids::CellId;
 use base_mtls::Peer;
 use fleet_model::fleet::FleetRole;
 use fleet_model::member_disk::{DiskHistory, DiskVerdict, ReportedDisk};
@@ -11,6 +12,7 @@ use fleet_pki::{MemberSubject, key_hash};
 use fleet_rpc::{HeartbeatRequest, HeartbeatResponse, SettingsUpdate};
 use futures::future::BoxFuture;
 use manager_core::error::ManagerError;
+use manager_core::problem::ApiError;
 use manager_core::settings;
 use manager_db::{CellRegistration, DbError};
 use manager_lifecycle::cell_resync::{self, UnservedCluster};
@@ -58,9 +60,13 @@ pub(crate) async fn heartbeat(
         let decisions = request.decisions;
         let disk = DiskHistory::parse(&request.disk_json);
         state.tasks.spawn(async move {
-            let outcome =
+            let mut outcome =
                 record_heartbeat(&shared, &subject, &description, certificate, disk, &decisions, starting)
                     .await;
+            if role == FleetRole::Cell && outcome.problem.is_empty() {
+                outcome.awaited_replicas =
+                    count_awaited_replicas(&shared, CellId::from_uuid(*id.as_uuid())).await;
+            }
             drop(permit);
             // The response may have been sent already.
             let _ = sender.send(outcome);
@@ -103,7 +109,14 @@ pub(crate) async fn heartbeat(
             .and_then(|amount| amount.as_millis().try_into().ok())
             .unwrap_or(u64::MAX),
         disk_disputed: outcome.is_disk_disputed,
+        awaited_replicas: outcome.awaited_replicas,
     })
+}
+
+async fn count_awaited_replicas(state: &OperationsState, cell: CellId) -> Option<u32> {
+    let awaited = super::replacement::follow_rebuild(state, cell).await;
+    let log = |error: &ApiError| tracing::warn!(%cell, reason = error.response_parts().2, "failed to follow the rebuild of a replaced cell");
+    awaited.inspect_err(log).ok()
 }
 
 #[derive(Default)]
@@ -112,6 +125,7 @@ struct RecordOutcome {
     /// Empty if everything was recorded.
     problem: String,
     is_disk_disputed: bool,
+    awaited_replicas: Option<u32>,
 }
 
 impl RecordOutcome {

@@ -1,4 +1,4 @@
-//! Exchanges a token for a certificate, and renews certificates.
+//! Exchanges an enrollment token, or a pod's service account token, for a certificate, and renews certificates.
 //!
 //! [`join`] runs all of its checks first and then writes one transaction, so a refused join changes nothing.
 
@@ -12,16 +12,19 @@ use base_net::pki::{expires_at, public_key_hash};
 use fleet_model::HostPort;
 use fleet_model::enrollment::check_host;
 use fleet_model::fleet::FleetRole;
+use fleet_model::shard::ShardName;
 use fleet_pki::{MemberSubject, check_clock_skew, derived_member_id, key_hash};
 use fleet_rpc::{IssuedCertificate, JoinRequest, JoinResponse, SettingsUpdate};
+use manager_core::pods::{PodGrant, PodTokenError, PodVerifier};
+use manager_core::problem::ApiError;
 use manager_core::{secret, settings};
 use manager_db::{DbError, EnrollmentTokenRow, MemberRow};
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 use tonic::Status;
 
-use super::TOKEN_PREFIX;
 use super::description::{CertificateState, ValidDescription};
+use super::{TOKEN_PREFIX, replacement};
 use crate::OperationsState;
 
 /// Time limit for reaching one advertised address. A firewall that drops packets uses all of it.
@@ -31,6 +34,23 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
 
 const NEW_TOKEN_ADVICE: &str = "create a new one with `roadstead fleet token create`";
+
+/// The member that a token may enroll.
+struct JoinGrant {
+    zone: String,
+    shard: ShardName,
+    dedicated: bool,
+    /// `None` if the member chooses it.
+    host: Option<String>,
+    /// `None` for a pod.
+    token: Option<EnrollmentTokenRow>,
+}
+
+impl JoinGrant {
+    fn used_token(&self) -> Option<&EnrollmentTokenRow> {
+        self.token.as_ref().filter(|token| token.info.used)
+    }
+}
 
 pub(crate) async fn join(state: &OperationsState, request: JoinRequest) -> Result<JoinResponse, Status> {
     let invalid = |field: &str| Status::invalid_argument(format!("the {field} is invalid"));
@@ -43,10 +63,13 @@ pub(crate) async fn join(state: &OperationsState, request: JoinRequest) -> Resul
     check_clock_skew(request.now_ms, Timestamp::now().as_millisecond())
         .map_err(Status::failed_precondition)?;
 
-    let token = {
+    let grant = {
         let turn = tokio::time::timeout(QUEUE_TIMEOUT, state.members.joins.acquire()).await;
         let _turn = turn.map_err(|_| Status::unavailable("too many machines are joining; try again"))?;
-        find_token(state, &request.token, role).await?
+        match state.config.pod_verifier.as_deref().filter(|_| !request.token.starts_with(TOKEN_PREFIX)) {
+            Some(verifier) => verify_pod(verifier, &request.token, role, &name).await?,
+            None => find_token(state, &request.token, role).await?,
+        }
     };
     description.build.check_format(state.settings().format).map_err(Status::failed_precondition)?;
     manager_recovery::ownership::check_follower(state, request.owner.as_ref())
@@ -56,26 +79,33 @@ pub(crate) async fn join(state: &OperationsState, request: JoinRequest) -> Resul
             "this fleet is a drill, which must not touch cloud resources",
         ));
     }
-    let dedicated = token.info.dedicated;
+    let dedicated = grant.dedicated;
     if request.dedicated != dedicated {
         return Err(Status::permission_denied(match dedicated {
             true => "the token is for a dedicated cell; join with --dedicated",
             false => "the token is not for a dedicated cell; create one with --dedicated",
         }));
     }
-    let shard = token.info.shard.clone();
-    let subject = MemberSubject { id, role, name, zone: token.info.zone.clone(), dedicated, shard };
+    let shard = grant.shard.clone();
+    let subject = MemberSubject { id, role, name, zone: grant.zone.clone(), dedicated, shard };
     let (certificate, certificate_state) = issue(state, &subject, &request.csr_pem)?;
-    if token.info.used && token.used_by_key_hash != certificate_state.key_hash {
+    if grant.used_token().is_some_and(|token| token.used_by_key_hash != certificate_state.key_hash) {
         return Err(token_used());
     }
-    if let Some(host) = &token.host {
+    if let Some(host) = &grant.host {
         description.host.clone_from(host);
     }
     check_host(&description.host).map_err(|rule| {
         Status::invalid_argument(format!("the host name {rule}; set `host` in the configuration file"))
     })?;
-    check_claim(state, &subject, &description.host, &certificate_state.key_hash, &token).await?;
+    check_claim(state, &subject, &description.host, &certificate_state.key_hash, &grant).await?;
+    let predecessor = match grant.token {
+        Some(_) => None,
+        None => {
+            replacement::find_predecessor(state, &subject, &description.host).await.map_err(database_error)?
+        }
+    };
+    check_cell(state, &subject, predecessor.as_ref().map(|member| member.id)).await?;
     let registration = description
         .resolve(&subject, certificate_state, state.now())
         .await
@@ -89,8 +119,19 @@ pub(crate) async fn join(state: &OperationsState, request: JoinRequest) -> Resul
         }
     }
 
+    if let Some(predecessor) = &predecessor {
+        replacement::retire(state, predecessor).await.map_err(|error| match error {
+            ApiError::Conflict(message) => Status::failed_precondition(message),
+            error => {
+                tracing::warn!(reason = error.response_parts().2, "failed to replace a member");
+                Status::unavailable("failed to replace the pod's earlier member; try again")
+            }
+        })?;
+    }
+
     // A cell receives replicas only after its first heartbeat, which registers it as a cell.
-    match state.db.enroll(&token.info.id, &registration.row).await {
+    let token_id = grant.token.as_ref().map(|token| token.info.id.as_str());
+    match state.db.enroll(token_id, &registration.row).await {
         Ok(true) => {}
         Ok(false) => return Err(token_used()),
         Err(DbError::Constraint) => return Err(Status::already_exists(name_conflict(&subject))),
@@ -139,11 +180,32 @@ pub(super) fn name_conflict(subject: &MemberSubject) -> String {
     )
 }
 
-async fn find_token(
-    state: &OperationsState,
+async fn verify_pod(
+    verifier: &dyn PodVerifier,
     token: &str,
     role: FleetRole,
-) -> Result<EnrollmentTokenRow, Status> {
+    name: &Slug,
+) -> Result<JoinGrant, Status> {
+    let grant: PodGrant = verifier.verify(token).await.map_err(|error| match error {
+        PodTokenError::Refused(message) => Status::permission_denied(message),
+        PodTokenError::Unavailable(message) => Status::unavailable(message),
+    })?;
+    if grant.role != role || grant.name != *name {
+        return Err(Status::permission_denied(format!(
+            "the pod {} may enroll only as the {} {}",
+            grant.pod, grant.role, grant.name
+        )));
+    }
+    Ok(JoinGrant {
+        zone: grant.zone,
+        shard: grant.shard,
+        dedicated: false,
+        host: Some(grant.pod),
+        token: None,
+    })
+}
+
+async fn find_token(state: &OperationsState, token: &str, role: FleetRole) -> Result<JoinGrant, Status> {
     let unknown = || {
         Status::permission_denied(format!(
             "the token is unknown: it is mistyped or was deleted; {NEW_TOKEN_ADVICE}"
@@ -164,7 +226,14 @@ async fn find_token(
             row.info.role
         )));
     }
-    Ok(row)
+
+    Ok(JoinGrant {
+        zone: row.info.zone.clone(),
+        shard: row.info.shard.clone(),
+        dedicated: row.info.dedicated,
+        host: row.host.clone(),
+        token: Some(row),
+    })
 }
 
 fn token_used() -> Status {
@@ -177,7 +246,7 @@ async fn check_claim(
     subject: &MemberSubject,
     host: &str,
     key_hash: &str,
-    token: &EnrollmentTokenRow,
+    grant: &JoinGrant,
 ) -> Result<(), Status> {
     let id = subject.id;
     if state.db.is_member_removed(id).await.map_err(database_error)? {
@@ -187,7 +256,7 @@ async fn check_claim(
     let existing = state.db.fleet_member(id).await.map_err(database_error)?;
     // A used token only repeats an interrupted join. Otherwise its holder could change its name and host.
     let is_repeated = |row: &MemberRow| row.member.name == subject.name && row.member.host == host;
-    if token.info.used && !existing.as_ref().is_some_and(is_repeated) {
+    if grant.used_token().is_some() && !existing.as_ref().is_some_and(is_repeated) {
         return Err(Status::permission_denied(format!(
             "the token was already used with another name or host; {NEW_TOKEN_ADVICE}"
         )));
@@ -202,22 +271,35 @@ async fn check_claim(
 
     let has_key =
         id == derived_member_id(key_hash) || existing.as_ref().is_some_and(|row| row.key_hash == key_hash);
-    if !(has_key || token.may_adopt) || existing.is_some_and(|row| row.member.role != subject.role) {
+    let may_adopt = grant.token.as_ref().is_some_and(|token| token.may_adopt);
+    if !(has_key || may_adopt) || existing.is_some_and(|row| row.member.role != subject.role) {
         return Err(Status::permission_denied(format!(
             "this machine's key does not belong to the {} with the ID {id}; restore the key, or join with an \
              empty data directory",
             subject.role
         )));
     }
+    Ok(())
+}
+
+/// Checks a cell's name and shard. Only the member that it replaces may have the same name.
+async fn check_cell(
+    state: &OperationsState,
+    subject: &MemberSubject,
+    replaced: Option<FleetMemberId>,
+) -> Result<(), Status> {
+    if subject.role != FleetRole::Cell {
+        return Ok(());
+    }
 
     // The database enforces unique names among members, but a cell may have a row without being a member.
-    if subject.role == FleetRole::Cell {
-        let cells = state.db.cells().await.map_err(database_error)?;
-        if cells.iter().any(|cell| cell.name == subject.name && cell.id.as_uuid() != id.as_uuid()) {
+    for cell in state.db.cells().await.map_err(database_error)? {
+        let id = FleetMemberId::from_uuid(*cell.id.as_uuid());
+        if cell.name == subject.name && id != subject.id && Some(id) != replaced {
             return Err(Status::already_exists(name_conflict(subject)));
         }
         // It has had the credentials of its shard, and the keys of that shard's clusters.
-        if cells.iter().any(|cell| cell.id.as_uuid() == id.as_uuid() && cell.shard != subject.shard) {
+        if id == subject.id && cell.shard != subject.shard {
             return Err(Status::permission_denied(
                 "a cell cannot change its shard; join with an empty data directory",
             ));

@@ -7,6 +7,7 @@ mod description;
 pub mod disks;
 pub mod heartbeat;
 pub(crate) mod join;
+mod replacement;
 pub mod this_manager;
 
 use std::collections::HashMap;

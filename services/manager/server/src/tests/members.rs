@@ -61,7 +61,7 @@ pub(super) struct Machine {
 
 impl Machine {
     /// Creates a token for zone `b` through the REST API. The machine's advertised ports are closed.
-    async fn new(harness: &Harness, role: FleetRole, name: &str) -> Machine {
+    pub(super) async fn new(harness: &Harness, role: FleetRole, name: &str) -> Machine {
         Machine::with_token(harness, role, name, json!({"role": role, "zone": "b"})).await
     }
 
@@ -98,11 +98,11 @@ impl Machine {
         (machine, member)
     }
 
-    async fn join(&self) -> Result<Member, MemberError> {
+    pub(super) async fn join(&self) -> Result<Member, MemberError> {
         fleet_member::join(self.dir.path(), &self.options, Vec::new()).await
     }
 
-    async fn heartbeat(&self, member: &Member) {
+    pub(super) async fn heartbeat(&self, member: &Member) {
         assert_eq!(member.heartbeat(&self.options.report).await.unwrap().problem, None);
     }
 
@@ -139,7 +139,7 @@ impl Machine {
 }
 
 /// Returns the members other than managers.
-async fn enrolled(harness: &Harness) -> Vec<FleetMember> {
+pub(super) async fn enrolled(harness: &Harness) -> Vec<FleetMember> {
     let listed = harness.send(&harness.operator_token().await, "GET", "/api/v1/fleet/members", None).await;
     let mut members: Vec<FleetMember> =
         serde_json::from_value(listed.expect_status(200).body["items"].take()).unwrap();
@@ -162,7 +162,7 @@ fn anonymous_channel(harness: &Harness) -> Channel {
 }
 
 #[track_caller]
-fn assert_refused(outcome: Result<Member, MemberError>, expected: &str) {
+pub(super) fn assert_refused(outcome: Result<Member, MemberError>, expected: &str) {
     let message = outcome.expect_err(expected).to_string();
     assert!(message.contains(expected), "expected {expected:?} in {message:?}");
 }

@@ -44,6 +44,7 @@ mod members;
 mod names;
 mod openapi;
 mod openapi_file;
+mod pods;
 mod pool_config;
 mod problems;
 mod races;
@@ -170,6 +171,7 @@ impl Harness {
             shards: Default::default(),
             clients: None,
             documentation_url: None,
+            pod_verifier: None,
             compare_clocks: false,
             starts_members: true,
         }

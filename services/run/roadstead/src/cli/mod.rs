@@ -15,6 +15,7 @@ use client_cli::args::{
     ClientArgs, ClientCommand, GatewayCommand, ManagerCommand, ProviderCommand, examples, help,
 };
 use host_node::NodeCommand;
+use host_setup::pod::PodCommand;
 use host_up::{ImageCommand, UpArgs};
 
 #[derive(Debug, Parser)]
@@ -48,6 +49,9 @@ pub enum CliCommand {
         #[arg(long)]
         config: PathBuf,
     },
+    /// Prepare a pod of the Helm chart
+    #[command(subcommand, hide = true)]
+    Pod(PodCommand),
     /// Join this machine to a cluster, or remove it
     #[command(subcommand)]
     Node(NodeCommand),
