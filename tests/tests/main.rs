@@ -29,6 +29,7 @@ mod fleet_key;
 mod flushes;
 mod fork_volumes;
 mod handover;
+mod helm;
 mod history;
 mod infrastructure;
 mod join;

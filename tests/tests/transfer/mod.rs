@@ -6,7 +6,7 @@ mod bucket;
 mod eks;
 mod failures;
 mod round_trip;
-mod stock;
+pub(crate) mod stock;
 
 use std::path::PathBuf;
 use std::process::Command;

@@ -1,8 +1,8 @@
 //! `cargo xtask dist`: builds the files of a release in `target/release-files`.
 //!
-//! They are the stripped binaries, a Debian package, an OCI image archive, `SHA256SUMS`, the manifests for clusterctl
-//! and the directory `clients`, which the operator signs. The archives are made with `dpkg-deb` and `tar`, so no
-//! container engine is needed.
+//! They are the stripped binaries, a Debian package, an OCI image archive, the Helm chart, `SHA256SUMS`, the manifests
+//! for clusterctl and the directory `clients`, which the operator signs. The archives are made with `dpkg-deb` and
+//! `tar`, so neither a container engine nor Helm is needed.
 //!
 //! Not here: the packaged units, examples and monitoring files, which are in `services/run/packaging`.
 
@@ -84,6 +84,7 @@ fn package(root: &Path, binaries: &Path, out: &Path) -> Result<()> {
     let package = debian_package_path(out);
     debian_package(root, binaries, &staging.join("deb"), &package)?;
     oci_image(binaries, &staging, &package.with_extension("oci.tar"))?;
+    helm_chart(root, &staging.join("chart"), out)?;
     fs::remove_dir_all(&staging)?;
 
     let mut files = file_names(out)?;
@@ -199,6 +200,18 @@ fn oci_image(binaries: &Path, staging: &Path, file: &Path) -> Result<()> {
     archive(&layout, file)
 }
 
+/// Writes `roadstead-VERSION.tgz` in the form of `helm package`. The chart's links to the monitoring files become copies.
+fn helm_chart(root: &Path, staging: &Path, out: &Path) -> Result<()> {
+    fs::create_dir_all(staging)?;
+    let chart = root.join("services/run/packaging/chart");
+    run(Command::new("cp").args(["--recursive", "--dereference"]).arg(chart).arg(staging.join("roadstead")))?;
+
+    let tar = out.join(format!("roadstead-{VERSION}.tar"));
+    archive(staging, &tar)?;
+    run(Command::new("gzip").arg("--no-name").arg(&tar))?;
+    Ok(fs::rename(tar.with_extension("tar.gz"), tar.with_extension("tgz"))?)
+}
+
 /// Writes a tar file whose bytes depend only on the names, modes and contents in `directory`.
 fn archive(directory: &Path, file: &Path) -> Result<()> {
     run(Command::new("tar")
@@ -232,7 +245,7 @@ mod tests {
 
     /// Packages a small, dynamically linked program in place of the binaries, which take long to build.
     #[test]
-    #[ignore = "needs dpkg, zip and umoci; run `cargo xtask test --system`"]
+    #[ignore = "needs dpkg, zip, umoci and Helm; run `cargo xtask test --system`"]
     fn release_files_are_complete_and_accepted_by_their_tools() {
         let dir = tempfile::tempdir().unwrap();
         let binaries = dir.path().join("bin");
@@ -245,7 +258,7 @@ mod tests {
         let shell =
             |script: &str| output(Command::new("sh").args(["-ec", script]).current_dir(&out)).unwrap();
 
-        assert_eq!(shell("sha256sum --check SHA256SUMS").lines().count(), 16);
+        assert_eq!(shell("sha256sum --check SHA256SUMS").lines().count(), 17);
         let contents = shell("dpkg-deb --contents *.deb");
         for expected in [
             "./usr/bin/roadstead\n",
@@ -268,6 +281,15 @@ mod tests {
              && unshare --map-root-user --root bundle/rootfs /usr/bin/roadstead started"
         ));
         assert_eq!(printed, "started\n");
+
+        let helm = crate::target_dir().unwrap().join("tools/helm-4/bin/helm");
+        let rendered = shell(&format!(
+            "{helm} show chart roadstead-{VERSION}.tgz && tar -xf roadstead-{VERSION}.tgz roadstead/values-production.yaml \
+             && {helm} template fleet roadstead-{VERSION}.tgz --values roadstead/values-production.yaml",
+            helm = helm.display()
+        ));
+        assert!(rendered.contains(&format!("\nversion: {VERSION}\n")), "update the version in Chart.yaml");
+        assert!(rendered.contains("alert: RoadsteadBackupStoreUnavailable"));
 
         // The Deployment of the Cluster API provider must name a program of the image.
         let printed = shell(&format!(

@@ -1,0 +1,67 @@
+{{/* The labels that select all pods of the fleet. */}}
+{{- define "roadstead.selector" -}}
+app.kubernetes.io/name: roadstead
+app.kubernetes.io/instance: {{ .Release.Name }}
+{{- end }}
+
+{{- define "roadstead.fleetKeySecret" -}}
+{{ .Values.fleetKey.existingSecret | default (printf "%s-fleet-key" .Release.Name) }}
+{{- end }}
+
+{{/* These two meet the Pod Security level `restricted`. */}}
+{{- define "roadstead.podSecurity" -}}
+runAsNonRoot: true
+runAsUser: 65532
+runAsGroup: 65532
+fsGroup: 65532
+# Otherwise each start would make the private keys on the volume accessible to the group.
+fsGroupChangePolicy: OnRootMismatch
+seccompProfile: { type: RuntimeDefault }
+{{- end }}
+
+{{- define "roadstead.containerSecurity" -}}
+allowPrivilegeEscalation: false
+readOnlyRootFilesystem: true
+capabilities: { drop: [ALL] }
+{{- end }}
+
+{{/* The spec of a claim, from a value with `size` and `storageClass`. */}}
+{{- define "roadstead.claim" -}}
+accessModes: [ReadWriteOnce]
+{{- with .storageClass }}
+storageClassName: {{ . | quote }}
+{{- end }}
+resources:
+  requests: { storage: {{ .size }} }
+{{- end }}
+
+{{/* The ports of each role. Only `public` is open to clients. */}}
+{{- define "roadstead.ports" -}}
+manager: { public: 8443, rpc: 8444, admin: 9440 }
+cell: { rpc: 7000, api: 7001, admin: 9441 }
+gateway: { public: 6443, admin: 9442 }
+provider: { rpc: 7443, admin: 9443 }
+{{- end }}
+
+{{/*
+The fleet's StatefulSets, as a map from their names to their role, shard or provider, and values.
+
+All cells of a shard are in one StatefulSet, whatever their zones, because only then does a rolling update stop one of
+them at a time.
+*/}}
+{{- define "roadstead.sets" -}}
+{{- $sets := dict }}
+{{- range $role := list "manager" "gateway" "cell" }}
+{{- $_ := set $sets (printf "%s-%s" $.Release.Name $role) (dict "role" $role "values" (get $.Values $role)) }}
+{{- end }}
+{{- range $shard, $values := .Values.shards }}
+{{- $values = mergeOverwrite (deepCopy $.Values.cell) $values }}
+{{- $_ := set $sets (printf "%s-cell-%s" $.Release.Name $shard) (dict "role" "cell" "shard" $shard "values" $values) }}
+{{- end }}
+{{- range $provider, $values := .Values.providers }}
+{{- $defaults := pick $.Values.gateway "storage" "resources" "nodeSelector" "tolerations" | deepCopy }}
+{{- $values = mergeOverwrite $defaults $values (dict "replicas" 1) }}
+{{- $_ := set $sets (printf "%s-provider-%s" $.Release.Name $provider) (dict "role" "provider" "provider" $provider "values" $values) }}
+{{- end }}
+{{- toYaml $sets }}
+{{- end }}

@@ -1,0 +1,12 @@
+{{- if not .Values.backup.url }}
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata:
+  name: {{ .Release.Name }}-backups
+  namespace: {{ .Release.Namespace }}
+  labels: {{- include "roadstead.selector" . | nindent 4 }}
+  annotations:
+    helm.sh/resource-policy: keep
+    argocd.argoproj.io/sync-options: Delete=false,Prune=false
+spec: {{- include "roadstead.claim" .Values.backup.volume | nindent 2 }}
+{{- end }}

@@ -1,0 +1,40 @@
+{{/* The rules that concern several values. values.schema.json has the others, but could not explain these. */}}
+{{- if not .Values.image }}
+{{- fail "set `image` to the Roadstead image, such as registry.example.com/roadstead:VERSION" }}
+{{- end }}
+{{- if and (gt (int .Values.manager.replicas) 1) (not .Values.database.existingSecret) }}
+{{- fail "several managers need PostgreSQL; set database.existingSecret" }}
+{{- end }}
+{{- if and (not .Values.backup.url) (or .Values.zoneLabel .Values.shards (gt (int .Values.manager.replicas) 1)) }}
+{{- fail "zones, shards and several managers need a bucket, because a volume for backups is on one node; set backup.url" }}
+{{- end }}
+{{- if and .Values.shards (not .Values.backup.managerExistingSecret) }}
+{{- fail "shards need backup.managerExistingSecret, because the cells of the default shard get backup.existingSecret" }}
+{{- end }}
+{{- range $option, $_ := .Values.backup.options }}
+{{- if regexMatch "(?i)(secret|_key|token|key_base64)$" $option }}
+{{- fail (printf "backup.options.%s is a secret, and every member could read it; move it to backup.existingSecret" $option) }}
+{{- end }}
+{{- end }}
+{{- if not (or .Values.clusters.domain .Values.clusters.gatewayAddresses) }}
+{{- fail "set clusters.domain, or else clusters.gatewayAddresses" }}
+{{- end }}
+{{- if and .Values.monitoring.enabled .Values.networkPolicy.enabled (not .Values.networkPolicy.monitoringPeers) }}
+{{- fail "Prometheus could not reach the admin ports; list it in networkPolicy.monitoringPeers" }}
+{{- end }}
+{{- range $name, $set := include "roadstead.sets" . | fromYaml }}
+{{- if not (regexMatch "^[a-z][a-z0-9-]{0,35}$" $name) }}
+{{- fail (printf "members are named after their pods, so %s must start with a letter and have at most 36 letters, digits and hyphens; choose another name for the release" $name) }}
+{{- end }}
+{{- if not (dig "resources" "limits" "memory" "" $set.values) }}
+{{- fail (printf "%s needs resources.limits.memory, from which it derives its budgets" $name) }}
+{{- end }}
+{{- if and $.Values.zoneLabel (eq $set.role "cell") (lt (int $set.values.replicas) 3) }}
+{{- fail (printf "%s needs at least 3 replicas, so that its clusters survive the loss of a zone" $name) }}
+{{- end }}
+{{- range $key := list "name" "host" "dataDir" "rpc" "admin" "fleet" "managers" "keyFile" "database" "backup" "kubernetes" }}
+{{- if hasKey ($set.values.config | default dict) $key }}
+{{- fail (printf "the chart decides `%s` in the configuration of %s; remove it from `config`" $key $name) }}
+{{- end }}
+{{- end }}
+{{- end }}

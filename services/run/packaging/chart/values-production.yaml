@@ -1,0 +1,49 @@
+# A fleet in three zones. Replace the example names, and create the Secrets first. See docs/operations/helm.md.
+image: registry.example.com/roadstead:0.2.0-dev
+zoneLabel: topology.kubernetes.io/zone
+
+database:
+  existingSecret: roadstead-database
+
+backup:
+  url: s3://example-backups/fleet
+  options: { aws_region: eu-west-1 }
+  existingSecret: roadstead-backup
+
+clusters:
+  domain: k8s.example.com
+
+manager:
+  replicas: 2
+  url: https://api.example.com
+  # `Local` keeps the clients' addresses, which rate limits and allowed sources depend on.
+  service: { type: LoadBalancer, port: 443, externalTrafficPolicy: Local }
+
+gateway:
+  replicas: 2
+  service: { type: LoadBalancer, port: 443, externalTrafficPolicy: Local }
+
+cell:
+  replicas: 3
+  storage: { size: 100Gi }
+  resources:
+    requests: { cpu: "4", memory: 16Gi }
+    limits: { memory: 16Gi }
+
+#providers:
+#  aws:
+#    type: aws
+#    serviceAccountAnnotations: { eks.amazonaws.com/role-arn: "arn:aws:iam::111122223333:role/roadstead" }
+#    settings:
+#      region: eu-west-1
+#      image_id: ami-0123456789abcdef0
+#      machine_types: [t3.medium]
+#      node_binary: { url: "https://downloads.example.com/roadstead-node", sha256: HEX }
+
+networkPolicy:
+  monitoringPeers:
+    - namespaceSelector:
+        matchLabels: { kubernetes.io/metadata.name: monitoring }
+
+monitoring:
+  enabled: true

@@ -1,0 +1,77 @@
+//! Tests the chart's values and manifests, without running a pod.
+
+use std::path::Path;
+
+use anyhow::{Context, Result, ensure};
+use dev_testkit::Kubectl;
+
+use super::{CHART, PRODUCTION_VALUES, TIMEOUT, create_restricted_namespace, helm};
+use crate::transfer::stock::StockControlPlane;
+
+/// Adds a shard and a provider to the values for production.
+const EVERYTHING: &str = "--set=shards.public.backupSecret=public,backup.managerExistingSecret=managers,\
+    providers.aws.type=aws,providers.aws.settings.region=eu-west-1";
+
+fn render(home: &Path, values: &[&str]) -> Result<String> {
+    helm(home, Path::new("/dev/null"), &[&["template", "fleet", CHART], values].concat())
+}
+
+#[test]
+#[ignore = "needs Helm; run `cargo xtask test --system`"]
+fn the_chart_renders_the_same_each_time_and_explains_wrong_values() -> Result<()> {
+    let home = tempfile::tempdir()?;
+    for values in [&["--set=image=roadstead:1"][..], &[PRODUCTION_VALUES, EVERYTHING]] {
+        helm(home.path(), Path::new("/dev/null"), &[&["lint", "--strict", CHART], values].concat())?;
+        let manifests = render(home.path(), values)?;
+        ensure!(manifests == render(home.path(), values)? && !manifests.contains("kind: Secret"));
+    }
+
+    let manifests = render(home.path(), &[PRODUCTION_VALUES])?;
+    for expected in ["- alert: RoadsteadProcessDown", "roadstead-fleet", "type: LoadBalancer"] {
+        ensure!(manifests.contains(expected), "the manifests lack {expected}");
+    }
+
+    for (values, expected) in [
+        ("image=", "set `image`"),
+        ("cel.replicas=3", "'cel' not allowed"),
+        ("cell.replicas=2", "at least 3 replicas"),
+        ("cell.resources.limits.memory=2GB", "/cell/resources/limits/memory"),
+        ("cell.resources.limits=null", "needs resources.limits.memory"),
+        ("cell.config.dataDir=/tmp", "the chart decides `dataDir`"),
+        ("database.existingSecret=", "several managers need PostgreSQL"),
+        ("backup.url=", "need a bucket"),
+        ("backup.url=s3://key:secret@bucket", "/backup/url"),
+        ("backup.options.aws_secret_access_key=x", "is a secret"),
+        ("shards.public.backupSecret=public", "shards need backup.managerExistingSecret"),
+        ("providers.gcp.type=gcp", "/providers/gcp"),
+        ("manager.url=http://api.example.com", "/manager/url"),
+        ("networkPolicy.monitoringPeers=null", "Prometheus could not reach"),
+    ] {
+        let outcome = render(home.path(), &[PRODUCTION_VALUES, &format!("--set={values}")]);
+        let error = outcome.err().with_context(|| format!("{values} is accepted"))?.to_string();
+        ensure!(error.contains(expected), "{values}: {error}");
+    }
+    Ok(())
+}
+
+/// The control plane has no node and no Prometheus Operator, so its pods stay pending, and monitoring is off.
+#[test]
+#[ignore = "needs a stock control plane and Helm; run `cargo xtask test --system`"]
+fn a_stock_api_server_admits_every_pod_as_restricted() -> Result<()> {
+    let home = tempfile::tempdir()?;
+    let plane = StockControlPlane::start("10.96.0.0/16")?;
+    let kubectl = Kubectl::new(&plane.kubeconfig());
+    create_restricted_namespace(&kubectl)?;
+
+    let production = [PRODUCTION_VALUES, EVERYTHING, "--set=monitoring.enabled=false"];
+    for (release, values) in [("small", &["--set=image=roadstead:1"][..]), ("large", &production)] {
+        helm(home.path(), &plane.kubeconfig(), &[&["install", release, CHART], values].concat())?;
+    }
+
+    let pods = "small-manager-0 small-cell-0 small-gateway-0 small-secrets- large-manager-1 large-cell-2 \
+        large-cell-public-2 large-gateway-1 large-provider-aws-0 large-secrets-";
+    for pod in pods.split_whitespace() {
+        kubectl.wait_for_output("-n fleet get pods -o name", pod, TIMEOUT)?;
+    }
+    Ok(())
+}
