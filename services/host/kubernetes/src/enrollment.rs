@@ -35,10 +35,8 @@ struct VerifiedPod<'a> {
 impl PodVerifier for TokenReviewer {
     fn verify<'a>(&'a self, token: &'a str) -> BoxFuture<'a, Result<PodGrant, PodTokenError>> {
         Box::pin(async move {
-            let spec = TokenReviewSpec {
-                token: token.to_owned().into(),
-                audiences: Some(vec![AUDIENCE.to_owned()]),
-            };
+            let spec =
+                TokenReviewSpec { token: token.to_owned(), audiences: Some(vec![AUDIENCE.to_owned()]) };
             let review = TokenReview { spec, ..TokenReview::default() };
             let review = Api::all(self.client.clone()).create(&PostParams::default(), &review).await;
             let status =
