@@ -147,19 +147,22 @@ impl Service {
     }
 }
 
-fn is_ready(admin_port: u16) -> Result<bool> {
+/// Returns the whole response of an admin port.
+fn get(admin_port: u16, path: &str) -> Result<String> {
     let mut stream = TcpStream::connect(("127.0.0.1", admin_port))?;
     let mut response = String::new();
-    stream.write_all(b"GET /readyz HTTP/1.1\r\nHost: admin\r\nConnection: close\r\n\r\n")?;
+    stream
+        .write_all(format!("GET {path} HTTP/1.1\r\nHost: admin\r\nConnection: close\r\n\r\n").as_bytes())?;
     stream.read_to_string(&mut response)?;
-    Ok(response.starts_with("HTTP/1.1 200"))
+    Ok(response)
+}
+
+fn is_ready(admin_port: u16) -> Result<bool> {
+    Ok(get(admin_port, "/readyz")?.starts_with("HTTP/1.1 200"))
 }
 
 fn succeeded_probes() -> Result<f64> {
-    let mut stream = TcpStream::connect(("127.0.0.1", 9440))?;
-    let mut response = String::new();
-    stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: admin\r\nConnection: close\r\n\r\n")?;
-    stream.read_to_string(&mut response)?;
+    let response = get(9440, "/metrics")?;
     let prefix = r#"roadstead_manager_probes_total{result="success"} "#;
     Ok(response.lines().find_map(|line| line.strip_prefix(prefix)).context(prefix)?.parse()?)
 }
@@ -255,6 +258,56 @@ fn roles_are_set_up_and_run_as_services() -> Result<()> {
 
     gateway.stop_after(|| Ok(()))?;
     gateway_is_unconfined_only_on_a_kernel_without_landlock(&machine)
+}
+
+#[test]
+#[ignore = "needs root; run `cargo xtask test --system`"]
+fn a_rollout_waits_until_a_cell_has_caught_up() -> Result<()> {
+    if let Some(status) = rerun_in_namespaces(&["--net"], "ip link set lo up && ")? {
+        ensure!(status.success(), "{status}");
+        return Ok(());
+    }
+    let dir = tempfile::tempdir()?;
+    let machine = Machine(dir.path().to_owned());
+    init_fleet(&machine)?;
+    let manager = machine.start("manager")?;
+
+    let hosts = (0..3).map(|number| join_cell(&machine, number)).collect::<Result<Vec<Machine>>>()?;
+    let start = |hosts: &[Machine]| hosts.iter().map(|host| host.start("cell")).collect::<Result<Vec<_>>>();
+    let rollout = |number: u16| get(9500 + number, "/readyz/rollout").unwrap_or_default();
+    let all_pass = || (0..3).all(|number| rollout(number).starts_with("HTTP/1.1 200"));
+
+    let cells = start(&hosts)?;
+    machine.ok("fleet org create acme")?;
+    let create = || machine.ok("cluster create blue --org acme --replicas 3");
+    Wait::up_to(TIMEOUT).blocking_until_ok("a cluster is created", create)?;
+    wait_until("all cells pass", all_pass)?;
+    manager.stop()?;
+    cells.into_iter().try_for_each(Service::stop)?;
+
+    // Alone, the cell cannot know whether it has missed writes.
+    let _first = start(&hosts[..1])?;
+    let response = rollout(0);
+    ensure!(is_ready(9500)? && response.contains("1 of 1 replicas have not caught up"), "{response}");
+
+    let _others = start(&hosts[1..])?;
+    wait_until("all cells pass without a manager", all_pass)
+}
+
+/// Returns a machine that has joined as a cell. Its admin port is 9500 plus `number`.
+fn join_cell(manager: &Machine, number: u16) -> Result<Machine> {
+    let host = Machine(manager.0.join(format!("host-{number}")));
+    let listen = |base: u16| json!({"listen": format!("127.0.0.1:{}", base + number)});
+    let config = json!({
+        "name": format!("cell-{number}"), "host": format!("host-{number}"), "dataDir": "cell",
+        "managers": ["localhost:8444"], "allowPaths": {"write": [manager.0.join("backups")]},
+        "rpc": listen(7100), "api": listen(7200), "admin": listen(9500),
+    });
+    fs::create_dir(&host.0)?;
+    fs::write(host.0.join("cell.yaml"), config.to_string())?;
+
+    host.ok(&manager.join_command("cell")?)?;
+    Ok(host)
 }
 
 fn gateway_is_unconfined_only_on_a_kernel_without_landlock(machine: &Machine) -> Result<()> {
