@@ -43,6 +43,7 @@ fn the_chart_renders_the_same_each_time_and_explains_wrong_values() -> Result<()
         ("backup.url=s3://key:secret@bucket", "/backup/url"),
         ("backup.options.aws_secret_access_key=x", "is a secret"),
         ("shards.public.backupSecret=public", "shards need backup.managerExistingSecret"),
+        ("shards.public.backupSecret=same,backup.managerExistingSecret=same", "a backup Secret of their own"),
         ("providers.gcp.type=gcp", "/providers/gcp"),
         ("manager.url=http://api.example.com", "/manager/url"),
         ("networkPolicy.monitoringPeers=null", "Prometheus could not reach"),

@@ -130,6 +130,12 @@ impl HostCluster {
         })
     }
 
+    /// Deletes a pod with its volume.
+    fn delete_volume(&self, pod: &str) -> Result<()> {
+        self.kubectl(&format!("delete pvc data-{pod} --wait=false"))?;
+        self.kubectl(&format!("delete pod {pod}")).map(drop)
+    }
+
     /// Uninstalls the release, and waits until its pods are gone.
     fn uninstall(&self) -> Result<()> {
         self.helm(&["uninstall", "fleet"])?;

@@ -116,18 +116,20 @@ fn apply_values(host: &HostCluster, verb: &str) -> Result<()> {
     host.wait_until_ready()
 }
 
-/// Deletes a cell's volume. Its pod must not be ready before a new cell has the replica.
+/// Deletes one volume of each role. The cell's pod must not be ready before a new cell has the replica.
 fn lose_volume(host: &HostCluster) -> Result<()> {
     let old = host.cell("fleet-cell-1")?;
-    host.kubectl("delete pvc data-fleet-cell-1 --wait=false")?;
-    host.kubectl("delete pod fleet-cell-1")?;
+    host.delete_volume("fleet-cell-1")?;
     host.wait_until_ready()?;
 
     let new = host.cell("fleet-cell-1")?;
     ensure!(new["id"] != old["id"] && new["clusters"] == 1, "{old} has become {new}");
     let cells = host.cli("cell list")?;
     ensure!(!cells.contains("replaced-"), "{cells}");
-    Ok(())
+
+    host.delete_volume("fleet-manager-1")?;
+    host.delete_volume("fleet-gateway-1")?;
+    host.wait_until_ready()
 }
 
 fn reinstall(host: &HostCluster) -> Result<()> {

@@ -40,7 +40,7 @@ impl Drop for PortForward {
 }
 
 #[test]
-#[ignore = "needs root and Helm; run `cargo xtask test --system`"]
+#[ignore = "needs root, Helm and jq; run `cargo xtask test --system`"]
 fn the_default_values_give_a_fleet_that_outlives_its_release() -> Result<()> {
     let host = HostCluster::start(1)?;
     host.with_diagnostics(install_twice(&host))
@@ -71,15 +71,16 @@ fn install_twice(host: &HostCluster) -> Result<()> {
     host.uninstall()?;
     host.helm(&INSTALL)?;
     host.wait_until_ready()?;
+    recover_the_database(host)?;
     ensure!((host.kubectl(key)?, host.cell("fleet-cell-0")?["id"].clone()) == before);
 
     let _forward = PortForward::start(host, "service/fleet-gateway", gateway, 6443)?;
     let issue = || host.cli("cluster kubeconfig shop --org acme --certificate");
     let kubeconfig = Wait::up_to(TIMEOUT).blocking_until_ok("the manager reaches the cell", issue)?;
     fs::write(host.path("again.kubeconfig"), kubeconfig.replace("127.0.0.1:6443", &gateway.to_string()))?;
-    Kubectl::new(&host.path("again.kubeconfig"))
-        .wait_for_output("get configmaps", "marker", TIMEOUT)
-        .map(drop)
+    Kubectl::new(&host.path("again.kubeconfig")).wait_for_output("get configmaps", "marker", TIMEOUT)?;
+
+    roll_back_a_wrong_setting(host)
 }
 
 /// Runs the commands of the notes, except those that forward ports, and then writes to the new cluster.
@@ -91,19 +92,36 @@ fn follow_notes(host: &HostCluster, notes: &str, manager: SocketAddr, gateway: S
         .replace(" > shop.kubeconfig", &format!(" | sed s/127.0.0.1:6443/{gateway}/ > shop.kubeconfig"));
     script += "\nkubectl --kubeconfig shop.kubeconfig create configmap marker";
 
+    let output = run_script(host, &script)?;
+    ensure!(output.contains("kube-system") && output.contains("marker created"), "{output}");
+    ensure!(fs::read(host.path("home/fleet.key"))?.len() == 64);
+    Ok(())
+}
+
+/// Deletes SQLite's volume, and runs the guide's commands.
+fn recover_the_database(host: &HostCluster) -> Result<()> {
+    host.delete_volume("fleet-manager-0")?;
+    host.kubectl.wait_for_output("-n fleet logs fleet-manager-0 -c prepare", "fleet recover", TIMEOUT)?;
+
+    let guide = include_str!("../../../docs/operations/helm.md");
+    let section = guide.split("## Recover the database").nth(1);
+    let script = section.and_then(|section| section.split("```").nth(1)?.strip_prefix("sh"));
+    run_script(host, script.context("the guide has no commands for a recovery")?)?;
+    host.wait_until_ready()
+}
+
+/// Runs a user's shell script, in the directory `home`.
+fn run_script(host: &HostCluster, script: &str) -> Result<String> {
     let home = host.path("home");
-    fs::create_dir(&home)?;
+    fs::create_dir_all(&home)?;
     let programs = [host.outer.binary().to_owned(), Kubectl::program()];
     let directories = programs.iter().filter_map(|program| program.parent());
     let path = std::env::join_paths(directories.chain(["/usr/bin".as_ref()]))?;
 
     let mut shell = Command::new("bash");
-    shell.args(["-e", "-o", "pipefail", "-c", &script]).current_dir(&home).env_clear();
+    shell.args(["-e", "-o", "pipefail", "-c", script]).current_dir(&home).env_clear();
     shell.env("HOME", &home).env("PATH", path).env("KUBECONFIG", host.outer.demo_kubeconfig());
-    let output = stdout_of(&mut shell)?;
-    ensure!(output.contains("kube-system") && output.contains("marker created"), "{output}");
-    ensure!(fs::read(home.join("fleet.key"))?.len() == 64);
-    Ok(())
+    stdout_of(&mut shell)
 }
 
 /// The cell is confined, follows its container's memory limit, and has no token.
@@ -121,6 +139,23 @@ fn check_cell(host: &HostCluster) -> Result<()> {
     let names: Vec<&str> = mounts.iter().filter_map(|mount| mount["name"].as_str()).collect();
     ensure!(names == ["data", "config", "backups"], "{names:?}");
     Ok(())
+}
+
+/// A setting that stops a rollout does not reach the pods that still run.
+fn roll_back_a_wrong_setting(host: &HostCluster) -> Result<()> {
+    let upgrade = |value| host.helm(&["upgrade", "fleet", CHART, "--reuse-values", "--set", value]);
+    upgrade("cell.replicas=2")?;
+    host.wait_until_ready()?;
+    let statuses = "-n fleet get pod fleet-cell-1 -o jsonpath={.status.initContainerStatuses}";
+    upgrade("cell.config.bogus=1")?;
+    host.kubectl.wait_for_output(statuses, "unknown key `bogus`", TIMEOUT)?;
+
+    // A second process in the other pod accepts its file, and gets as far as the lock.
+    let refusal = host.kubectl("exec fleet-cell-0 -- /usr/bin/roadstead cell run").err();
+    ensure!(format!("{refusal:?}").contains("is in use by"), "{refusal:?}");
+
+    host.helm(&["rollback", "fleet"])?;
+    host.wait_until_ready()
 }
 
 /// Another pod reaches the public ports, and no private one.

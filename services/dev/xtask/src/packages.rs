@@ -34,6 +34,9 @@ const STRACE: RequiredPackage = ("/usr/bin/strace", "strace");
 /// Unpacks the OCI image of a release.
 const UMOCI: RequiredPackage = ("/usr/bin/umoci", "umoci");
 
+/// The guide for Helm edits a manifest with it.
+const JQ: RequiredPackage = ("/usr/bin/jq", "jq");
+
 /// The DNS server of the whole-fleet test. This package has no service that would start.
 const DNSMASQ: RequiredPackage = ("/usr/sbin/dnsmasq", "dnsmasq-base");
 
@@ -117,6 +120,7 @@ pub fn install_for_tests() -> Result<()> {
                 STRACE,
                 PEBBLE,
                 UMOCI,
+                JQ,
                 DNSMASQ,
                 WIREFILTER,
             ],

@@ -94,7 +94,7 @@ allowPaths: { write: [/var/lib/roadstead-backups] }
 {{- end }}
 {{- end }}
 
-{{/* The data of a StatefulSet's ConfigMap. It takes `root` and `set`. */}}
+{{/* The files in /etc/roadstead of a StatefulSet's pods. It takes `root` and `set`. */}}
 {{- define "roadstead.configFiles" -}}
 {{- $config := mergeOverwrite (deepCopy (.set.values.config | default dict)) (include "roadstead.chartConfig" . | fromYaml) -}}
 {{ .set.role }}.yaml: |

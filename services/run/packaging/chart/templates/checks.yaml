@@ -11,6 +11,13 @@
 {{- if and .Values.shards (not .Values.backup.managerExistingSecret) }}
 {{- fail "shards need backup.managerExistingSecret, because the cells of the default shard get backup.existingSecret" }}
 {{- end }}
+{{- $backupSecrets := compact (list .Values.backup.existingSecret .Values.backup.managerExistingSecret) }}
+{{- range .Values.shards }}
+{{- $backupSecrets = append $backupSecrets .backupSecret }}
+{{- end }}
+{{- if and .Values.shards (ne (len $backupSecrets) (len (uniq $backupSecrets))) }}
+{{- fail "the managers and each shard need a backup Secret of their own, or else a cell can destroy other shards' backups" }}
+{{- end }}
 {{- range $option, $_ := .Values.backup.options }}
 {{- if regexMatch "(?i)(secret|_key|token|key_base64)$" $option }}
 {{- fail (printf "backup.options.%s is a secret, and every member could read it; move it to backup.existingSecret" $option) }}

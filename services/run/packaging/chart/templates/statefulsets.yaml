@@ -3,6 +3,7 @@
 {{- $values := $set.values }}
 {{- $isManager := eq $set.role "manager" }}
 {{- $ports := get (include "roadstead.ports" $ | fromYaml) $set.role }}
+{{- $files := include "roadstead.configFiles" $context | fromYaml }}
 {{- $secrets := include "roadstead.secrets" $context | fromYaml }}
 {{- $selector := printf "%s\nroadstead.dev/set: %s" (include "roadstead.selector" $) $name }}
 {{- $usesBackupVolume := and (not $.Values.backup.url) (has $set.role (list "manager" "cell")) }}
@@ -17,14 +18,6 @@ metadata:
   annotations: {{- toYaml . | nindent 4 }}
   {{- end }}
 automountServiceAccountToken: false
----
-apiVersion: v1
-kind: ConfigMap
-metadata:
-  name: {{ $name }}
-  namespace: {{ $.Release.Namespace }}
-  labels: {{- $selector | nindent 4 }}
-data: {{- include "roadstead.configFiles" $context | nindent 2 }}
 ---
 apiVersion: v1
 kind: Service
@@ -73,7 +66,10 @@ spec:
         roadstead.dev/backup-volume: {{ $.Release.Name }}
         {{- end }}
       annotations:
-        roadstead.dev/config-hash: {{ include "roadstead.configFiles" $context | sha256sum }}
+        # With a ConfigMap, a pod that the rollout has not reached would read the new files after a restart.
+        {{- range $file, $content := $files }}
+        roadstead.dev/{{ $file }}: {{ toYaml $content | indent 8 | trim }}
+        {{- end }}
         kubectl.kubernetes.io/default-container: {{ $set.role }}
     spec:
       serviceAccountName: {{ $name }}
@@ -172,7 +168,12 @@ spec:
       {{- end }}
       volumes:
         - name: config
-          configMap: { name: {{ $name }} }
+          downwardAPI:
+            items:
+              {{- range $file, $_ := $files }}
+              - path: {{ $file }}
+                fieldRef: { fieldPath: "metadata.annotations['roadstead.dev/{{ $file }}']" }
+              {{- end }}
         {{- if $isManager }}
         - name: tmp
           emptyDir: {}
