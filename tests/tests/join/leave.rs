@@ -67,6 +67,8 @@ pub fn drains_and_cleans(fleet: &TestFleet, machine: &TestMachine, agent: AgentP
 
     let volume = machine.dir_path("data/kubelet/local-path/pvc-1");
     std::fs::create_dir_all(&volume)?;
+    let download = machine.dir_path("data/kubelet/downloaded-static-pods.yaml");
+    std::fs::write(&download, "")?;
     kubectl.ok("delete pdb web")?;
     check_traces(machine, true)?;
     leave(fleet, machine, &[], Ok("node second has left"))?;
@@ -74,6 +76,7 @@ pub fn drains_and_cleans(fleet: &TestFleet, machine: &TestMachine, agent: AgentP
     ensure!(kubectl.ok(WEB_ON_SECOND)?.is_empty());
     check_traces(machine, false)?;
     ensure!(volume.exists(), "a persistent volume was deleted with the node");
+    ensure!(!download.exists(), "the next cluster would get the static pods that this node has downloaded");
     leave(fleet, machine, &[], Err("no node has joined"))?;
     kubectl.ok("delete daemonset/daemon node/second").map(drop)
 }

@@ -31,7 +31,7 @@ const GRACE_S: i64 = 30;
 /// The entries of the data directory that are removed. Anything else in it is left alone.
 const DIRS_TO_REMOVE: [&str; 6] =
     ["kubelet/pods", "kubelet/logs", "containerd", "cni", "pki", crate::update::UPDATE_DIR];
-const FILES_TO_REMOVE: [&str; 11] = [
+const FILES_TO_REMOVE: [&str; 12] = [
     network::addresses::CACHE_FILE,
     network::dual_stack::CACHE_FILE,
     network::settings::CACHE_FILE,
@@ -39,6 +39,7 @@ const FILES_TO_REMOVE: [&str; 11] = [
     "containerd.log",
     "containerd.log.1",
     "resolv.conf",
+    "kubelet/downloaded-static-pods.yaml",
     "kubelet/hardware.json",
     "kubelet/device-resources.json",
     "kubelet/resource-claims.json",
