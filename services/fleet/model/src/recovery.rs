@@ -67,7 +67,7 @@ pub struct QuorumRecoveryPlan {
     pub unlisted: u64,
 }
 
-/// A cluster of a [`QuorumRecoveryPlan`]. It has either a `survivor` or an `obstacle`.
+/// A cluster of a `QuorumRecoveryPlan`. It has either a `survivor` or an `obstacle`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ClusterWithoutQuorum {
     #[schema(value_type = String, format = "uuid")]
@@ -104,7 +104,7 @@ pub struct SurvivingReplica {
     pub revision: u64,
 }
 
-/// Request to continue clusters from the survivors that a [`QuorumRecoveryPlan`] has named.
+/// Request to continue clusters from the survivors that a `QuorumRecoveryPlan` has named.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RecoverQuorum {
@@ -118,7 +118,7 @@ impl RecoverQuorum {
     pub const MAX_CLUSTERS: usize = 64;
 }
 
-/// The outcome of a [`RecoverQuorum`] request.
+/// The outcome of a `RecoverQuorum` request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct QuorumRecoveryResult {
     /// The requested clusters that are not listed here have been recovered.

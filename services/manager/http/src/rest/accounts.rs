@@ -37,7 +37,7 @@ fn link_response(email: EmailAddress) -> LinkResponse {
 }
 
 #[utoipa::path(post, path = "/api/v1/password-resets", request_body = CreateEmailLink,
-    operation_id = "create_password_reset", tag = "accounts",
+    operation_id = "create_password_reset",
     responses((status = 202, body = EmailLinkReceipt, description = "A link was sent if the address has an account."),
         (status = 403, description = "The fleet sends no email.")))]
 pub(super) async fn start_reset(
@@ -58,7 +58,7 @@ pub(super) async fn start_reset(
 }
 
 #[utoipa::path(post, path = "/api/v1/password-resets/confirm", request_body = ConfirmPasswordReset,
-    operation_id = "confirm_password_reset", tag = "accounts",
+    operation_id = "confirm_password_reset",
     responses((status = 201, body = Session, description = "The password is set, and all other sessions are ended. \
              If the address was not verified, or the link is an operator's recovery, the account's second factor, API \
              tokens and kubeconfigs are ended too."),
@@ -131,7 +131,7 @@ pub(super) async fn require_password(
     Err(ApiError::Forbidden("the password is incorrect"))
 }
 
-#[utoipa::path(get, path = "/api/v1/session/security", operation_id = "get_account_security", tag = "accounts",
+#[utoipa::path(get, path = "/api/v1/session/security", operation_id = "get_account_security",
     responses((status = 200, body = AccountSecurity),
         (status = 403, description = "The caller used an API token, which has no account.")))]
 pub(super) async fn security(
@@ -142,7 +142,7 @@ pub(super) async fn security(
 }
 
 #[utoipa::path(post, path = "/api/v1/session/email-verification", operation_id = "create_email_verification",
-    tag = "accounts", responses((status = 202, body = EmailLinkReceipt, description = "A link was sent.")))]
+    responses((status = 202, body = EmailLinkReceipt, description = "A link was sent.")))]
 pub(super) async fn start_verification(
     state: State<Arc<CoreState>>,
     client: SignInClient,
@@ -158,7 +158,7 @@ pub(super) async fn start_verification(
 }
 
 #[utoipa::path(post, path = "/api/v1/session/email-verification/confirm", request_body = ConfirmationCode,
-    operation_id = "confirm_email_verification", tag = "accounts",
+    operation_id = "confirm_email_verification",
     responses((status = 200, body = AccountSecurity),
         (status = 404, description = "The code is wrong, used or expired.")))]
 pub(super) async fn confirm_verification(
@@ -177,7 +177,6 @@ pub(super) async fn confirm_verification(
 }
 
 #[utoipa::path(post, path = "/api/v1/session/totp", request_body = CreateTotp, operation_id = "create_totp",
-    tag = "accounts",
     responses((status = 201, body = TotpKey, description = "The key has no effect until a code is confirmed."),
         (status = 409, description = "A second factor is enabled, or the address must be verified first.")))]
 pub(super) async fn create_totp(
@@ -198,7 +197,7 @@ pub(super) async fn create_totp(
 }
 
 #[utoipa::path(post, path = "/api/v1/session/totp/confirm", request_body = ConfirmationCode,
-    operation_id = "confirm_totp", tag = "accounts",
+    operation_id = "confirm_totp",
     responses((status = 200, body = TotpRecoveryCodes, description = "Signing in now requires a code."),
         (status = 404, description = "No key is waiting for confirmation.")))]
 pub(super) async fn confirm_totp(
@@ -215,7 +214,7 @@ pub(super) async fn confirm_totp(
 }
 
 #[utoipa::path(post, path = "/api/v1/session/totp/disable", request_body = DisableTotp,
-    operation_id = "disable_totp", tag = "accounts", responses((status = 200, body = AccountSecurity)))]
+    operation_id = "disable_totp", responses((status = 200, body = AccountSecurity)))]
 pub(super) async fn disable_totp(
     state: State<Arc<IdentityState>>,
     client: SignInClient,
@@ -233,7 +232,7 @@ pub(super) async fn disable_totp(
     security_of(&state, user).await
 }
 
-#[utoipa::path(get, path = "/api/v1/session/sessions", operation_id = "list_sessions", tag = "accounts",
+#[utoipa::path(get, path = "/api/v1/session/sessions", operation_id = "list_sessions",
     responses((status = 200, body = Page<SessionSummary>),
         (status = 403, description = "The caller used an API token, which has no account.")))]
 pub(super) async fn list_sessions(
@@ -248,7 +247,7 @@ pub(super) async fn list_sessions(
 }
 
 #[utoipa::path(delete, path = "/api/v1/session/sessions/{session}", params(("session" = String, Path)),
-    operation_id = "end_session", tag = "accounts", responses((status = 204, description = "The session is ended.")))]
+    operation_id = "end_session", responses((status = 204, description = "The session is ended.")))]
 pub(super) async fn end_session(
     state: State<Arc<CoreState>>,
     caller: Caller,

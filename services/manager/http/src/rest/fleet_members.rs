@@ -23,7 +23,7 @@ use super::body::JsonBody;
 use super::extract::{NewId, PageQuery, page};
 
 #[utoipa::path(get, path = "/api/v1/fleet/members", params(PageQuery), operation_id = "list_fleet_members",
-    tag = "fleet", responses((status = 200, body = Page<FleetMember>)))]
+    responses((status = 200, body = Page<FleetMember>)))]
 pub(super) async fn list(
     state: State<Arc<OperationsState>>,
     query: PageQuery,
@@ -38,7 +38,7 @@ pub(super) async fn list(
     Ok(page(items, limit, key))
 }
 
-#[utoipa::path(delete, path = "/api/v1/fleet/members/{member}", operation_id = "remove_fleet_member", tag = "fleet",
+#[utoipa::path(delete, path = "/api/v1/fleet/members/{member}", operation_id = "remove_fleet_member",
     params(("member" = String, Path, description = "ID of the member")),
     responses((status = 204, description = "The member is removed, and its certificate is refused from now on."),
         (status = 409, description = "The member is a cell that holds replicas, or a manager that is online.")))]
@@ -51,7 +51,7 @@ pub(super) async fn remove(
 }
 
 #[utoipa::path(post, path = "/api/v1/fleet/members/{member}/choose-disk", request_body = ChooseDisk,
-    operation_id = "choose_member_disk", tag = "fleet",
+    operation_id = "choose_member_disk",
     params(("member" = String, Path, description = "ID of the member")),
     responses((status = 204, description = "The member serves from this disk, and its other disks are refused.")))]
 pub(super) async fn choose_disk(
@@ -65,7 +65,7 @@ pub(super) async fn choose_disk(
 }
 
 #[utoipa::path(get, path = "/api/v1/fleet/tokens", params(PageQuery), operation_id = "list_enrollment_tokens",
-    tag = "fleet", responses((status = 200, body = Page<EnrollmentTokenInfo>)))]
+    responses((status = 200, body = Page<EnrollmentTokenInfo>)))]
 pub(super) async fn list_tokens(
     state: State<Arc<CoreState>>,
     query: PageQuery,
@@ -77,7 +77,7 @@ pub(super) async fn list_tokens(
 }
 
 #[utoipa::path(post, path = "/api/v1/fleet/tokens", request_body = CreateEnrollmentToken,
-    operation_id = "create_enrollment_token", tag = "fleet",
+    operation_id = "create_enrollment_token",
     responses((status = 201, body = EnrollmentToken)))]
 pub(super) async fn create_token(
     state: State<Arc<OperationsState>>,
@@ -121,7 +121,7 @@ pub(super) async fn create_token(
     }
 }
 
-#[utoipa::path(delete, path = "/api/v1/fleet/tokens/{token}", operation_id = "delete_enrollment_token", tag = "fleet",
+#[utoipa::path(delete, path = "/api/v1/fleet/tokens/{token}", operation_id = "delete_enrollment_token",
     params(("token" = String, Path, description = "ID of the token")),
     responses((status = 204)))]
 pub(super) async fn delete_token(
@@ -135,14 +135,13 @@ pub(super) async fn delete_token(
     }
 }
 
-#[utoipa::path(get, path = "/api/v1/fleet/ca", operation_id = "get_fleet_ca", tag = "fleet",
+#[utoipa::path(get, path = "/api/v1/fleet/ca", operation_id = "get_fleet_ca",
     responses((status = 200, body = FleetCa)))]
 pub(super) async fn ca(state: State<Arc<CoreState>>) -> ApiResult<Json<FleetCa>> {
     Ok(Json(ca_rotation::status(&state).await?))
 }
 
 #[utoipa::path(post, path = "/api/v1/fleet/ca/rotate", request_body = RotateFleetCa, operation_id = "rotate_fleet_ca",
-    tag = "fleet",
     responses((status = 202, description = "The rotation is in progress. It advances as members confirm.", body = FleetCa), (status = 409, description = "The fleet CA has another hash.")))]
 pub(super) async fn rotate_ca(
     state: State<Arc<CoreState>>,

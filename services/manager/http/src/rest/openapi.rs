@@ -1,8 +1,8 @@
 //! The OpenAPI document served at `/openapi.json`.
 //!
 //! Handlers annotate their own bodies, success responses and specific errors. `Common` adds everything that
-//! follows from the route table: security requirements, error responses and the `Idempotency-Key` header. A
-//! new route is therefore fully described once it is in the table.
+//! follows from the route table: security requirements, error responses and the `Idempotency-Key` header. The
+//! handler's module gives the tag. A new route is therefore fully described once it is in the table.
 
 use axum::http::{Method, StatusCode};
 use fleet_model::confirmation::UnconfirmedResponse;
@@ -15,6 +15,7 @@ use utoipa::openapi::schema::{
 use utoipa::openapi::security::{
     ApiKey, ApiKeyValue, HttpAuthScheme, HttpBuilder, SecurityRequirement, SecurityScheme,
 };
+use utoipa::openapi::tag::TagBuilder;
 use utoipa::openapi::{ContentBuilder, OpenApi, Ref, RefOr, Required, Response, ResponseBuilder};
 use utoipa::{Modify, OpenApi as Derive, PartialSchema, ToSchema};
 
@@ -39,17 +40,87 @@ use super::routes::{self, RequiredAccess, RouteSpec};
 )]
 struct DocumentInfo;
 
+/// A tag of the document. It is also a page of `docs/reference/rest`.
+struct OperationGroup {
+    tag: &'static str,
+    description: &'static str,
+    /// The modules of the handlers, separated by spaces.
+    modules: &'static str,
+}
+
+const GROUPS: [OperationGroup; 11] = [
+    OperationGroup {
+        tag: "Accounts",
+        description: "Sessions, passwords, second factors, sign-up, API tokens and the caller's permissions.",
+        modules: "accounts permissions session sign_up tokens",
+    },
+    OperationGroup {
+        tag: "Organizations",
+        description: "Members, service accounts, single sign-on, the operator's grants, events and webhooks.",
+        modules: "events operator_grants organization_members organizations security_policy service_accounts sso \
+            webhooks",
+    },
+    OperationGroup {
+        tag: "Clusters",
+        description: "Clusters with their settings, status, versions, add-ons and operations.",
+        modules: "addons cluster_status cluster_upgrade clusters deleted_clusters dry_runs hibernation incidents \
+            operations settings store usage",
+    },
+    OperationGroup {
+        tag: "Cluster access",
+        description: "Kubeconfigs, join tokens, access entries, key rotation and the proxy to a cluster's API.",
+        modules: "access_entries credentials key_rotation proxy",
+    },
+    OperationGroup {
+        tag: "Node pools",
+        description: "Node pools, their machines, and the program that nodes run.",
+        modules: "machines node_binary pools",
+    },
+    OperationGroup {
+        tag: "Cloud resources",
+        description: "Cloud accounts, volumes, orphaned resources and updates of node agents.",
+        modules: "cloud retained_volumes volumes",
+    },
+    OperationGroup {
+        tag: "Restores and forks",
+        description: "Restore points, restores, undeletes and forks, with their previews.",
+        modules: "backup forks restore_previews restores",
+    },
+    OperationGroup {
+        tag: "Audit logs",
+        description: "Audit events, their delivery to a sink, and the logs of control planes.",
+        modules: "audit_logs",
+    },
+    OperationGroup {
+        tag: "Billing",
+        description: "Plans, prices, quotas, estimates, statements and suspension.",
+        modules: "billing suspension",
+    },
+    OperationGroup {
+        tag: "Fleet",
+        description: "The fleet's status, members, keys, shards, staff, branding, downloads and upgrades.",
+        modules: "branding clients fleet fleet_key fleet_members operators search shards upgrade",
+    },
+    OperationGroup {
+        tag: "Replicas and recovery",
+        description: "The placement of replicas, draining, disaster recovery, safeguards and the brake.",
+        modules: "recovery replication safeguards",
+    },
+];
+
 /// Builds the document from the route table.
 pub fn document() -> OpenApi {
     let mut document = DocumentInfo::openapi();
+    let tags =
+        GROUPS.map(|group| TagBuilder::new().name(group.tag).description(Some(group.description)).build());
+    document.tags = Some(tags.into());
+
     for spec in routes::operations() {
         let (schemas, mut paths, _) = (spec.build)();
-        // An operation without a tag gets the path of its module.
-        let module = spec.handler_path[..spec.handler_path.len() - 1].join("::");
+        let module = spec.handler_path[spec.handler_path.len() - 2];
+        let group = GROUPS.iter().find(|group| group.modules.split(' ').any(|name| name == module));
         for (_, operation) in paths.paths.values_mut().flat_map(operations) {
-            if operation.tags.as_ref().is_none_or(Vec::is_empty) {
-                operation.tags = Some(vec![module.clone()]);
-            }
+            operation.tags = group.map(|group| vec![group.tag.to_owned()]);
         }
         document.paths.merge(paths);
         document.components.get_or_insert_default().schemas.extend(schemas);

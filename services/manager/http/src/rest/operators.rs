@@ -28,14 +28,14 @@ const MAX_OPERATORS: usize = 100;
 
 const OPERATOR: &str = "operator";
 
-#[utoipa::path(get, path = "/api/v1/fleet/operators", operation_id = "list_operators", tag = "accounts",
+#[utoipa::path(get, path = "/api/v1/fleet/operators", operation_id = "list_operators",
     responses((status = 200, body = Page<OperatorAccount>)))]
 pub(super) async fn list(state: State<Arc<CoreState>>) -> ApiResult<Json<Page<OperatorAccount>>> {
     Ok(Json(Page { items: state.db.staff(state.now()).await?, next: None }))
 }
 
 #[utoipa::path(post, path = "/api/v1/fleet/operators", request_body = CreateOperatorAccount,
-    operation_id = "create_operator", tag = "accounts",
+    operation_id = "create_operator",
     responses((status = 201, body = OperatorAccount, description = "The person is invited. This replaces an earlier invitation."),
         (status = 409, description = "The person already has a staff role, the fleet has 100 such accounts, or its upgrade is not finalized.")))]
 pub(super) async fn create(
@@ -64,7 +64,7 @@ pub(super) async fn create(
 }
 
 #[utoipa::path(get, path = "/api/v1/fleet/operators/{name}", params(("name" = String, Path)),
-    operation_id = "get_operator", tag = "accounts", responses((status = 200, body = OperatorAccount)))]
+    operation_id = "get_operator", responses((status = 200, body = OperatorAccount)))]
 pub(super) async fn get(
     state: State<Arc<CoreState>>,
     Path(name): Path<String>,
@@ -75,7 +75,7 @@ pub(super) async fn get(
 }
 
 #[utoipa::path(delete, path = "/api/v1/fleet/operators/{name}", params(("name" = String, Path)),
-    operation_id = "delete_operator", tag = "accounts",
+    operation_id = "delete_operator",
     responses((status = 204, description = "The role is withdrawn. The person's sessions, API tokens, kubeconfigs and \
              pending invitations are ended."),
         (status = 409, description = "The last operator cannot be removed.")))]
@@ -97,7 +97,7 @@ pub(super) async fn delete(state: State<Arc<CoreState>>, Path(name): Path<String
 }
 
 #[utoipa::path(post, path = "/api/v1/fleet/account-recoveries", request_body = CreateEmailLink,
-    operation_id = "create_account_recovery", tag = "accounts",
+    operation_id = "create_account_recovery",
     responses((status = 202, body = EmailLinkReceipt, description = "A link for `confirm_password_reset` was created. It \
              needs no second factor, and ends the account's other credentials when it is used.")))]
 pub(super) async fn recover_account(

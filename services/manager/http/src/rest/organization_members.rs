@@ -25,7 +25,7 @@ use super::extract::{PageQuery, page};
 const LAST_ADMIN: &str = "this is the organization's last admin; make another member an admin first";
 
 #[utoipa::path(get, path = "/api/v1/organizations/{organization}/members", operation_id = "list_members",
-    tag = "members", params(("organization" = String, Path), PageQuery),
+    params(("organization" = String, Path), PageQuery),
     responses((status = 200, body = Page<Member>)))]
 pub(super) async fn list(
     state: State<Arc<CoreState>>,
@@ -40,7 +40,7 @@ pub(super) async fn list(
 }
 
 #[utoipa::path(post, path = "/api/v1/organizations/{organization}/members", request_body = CreateMember,
-    operation_id = "create_member", tag = "members", params(("organization" = String, Path)),
+    operation_id = "create_member", params(("organization" = String, Path)),
     responses((status = 201, body = Member,
             description = "The user is invited, by email unless the response has the code. Inviting a user again replaces the \
              earlier invitation."),
@@ -96,7 +96,7 @@ pub(super) async fn create(
 }
 
 #[utoipa::path(patch, path = "/api/v1/organizations/{organization}/members/{user}", request_body = UpdateMember,
-    operation_id = "update_member", tag = "members",
+    operation_id = "update_member",
     params(("organization" = String, Path), ("user" = String, Path, format = "uuid")),
     responses((status = 200, body = Member),
         (status = 409, description = "The last admin cannot be demoted, nor the last one that the security policy needs.")))]
@@ -126,7 +126,7 @@ pub(super) async fn update(
 }
 
 #[utoipa::path(delete, path = "/api/v1/organizations/{organization}/members/{user}",
-    operation_id = "delete_member", tag = "members",
+    operation_id = "delete_member",
     params(("organization" = String, Path), ("user" = String, Path, format = "uuid")),
     responses((status = 204, description = "The member is removed, and the tokens that they created in this organization are deleted. \
      Kubeconfigs issued to the member or to those tokens are revoked."),

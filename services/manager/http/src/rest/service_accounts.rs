@@ -144,7 +144,7 @@ pub(super) async fn create_token(
     Ok((StatusCode::CREATED, Json(created)))
 }
 
-#[utoipa::path(post, path = "/api/v1/token-exchanges", operation_id = "create_token_exchange", tag = "session", security(()),
+#[utoipa::path(post, path = "/api/v1/token-exchanges", operation_id = "create_token_exchange", security(()),
     description = "Exchanges an OpenID Connect token that a service account trusts for an API token of one hour.",
     request_body = CreateTokenExchange,
     responses((status = 201, body = CreatedToken),

@@ -77,7 +77,7 @@ impl<S: Send + Sync> FromRequestParts<S> for SignInClient {
 }
 
 #[utoipa::path(post, path = "/api/v1/sessions", request_body = CreateSession, operation_id = "create_session",
-    tag = "session", security(()),
+    security(()),
     responses((status = 201, body = Session, description = "Signed in. The session secret is also set as a cookie."),
         (status = 401, description = "The credentials are wrong. If `errors` names `/totp_code`, only the second factor is missing or wrong.")))]
 pub(super) async fn create(
@@ -107,13 +107,13 @@ pub(super) async fn create(
     Ok(response)
 }
 
-#[utoipa::path(get, path = "/api/v1/session", operation_id = "get_session", tag = "session",
+#[utoipa::path(get, path = "/api/v1/session", operation_id = "get_session",
     responses((status = 200, body = Identity)))]
 pub(super) async fn get(caller: Caller) -> Json<Identity> {
     Json(caller.identity())
 }
 
-#[utoipa::path(delete, path = "/api/v1/session", operation_id = "delete_session", tag = "session",
+#[utoipa::path(delete, path = "/api/v1/session", operation_id = "delete_session",
     responses((status = 204, description = "Signed out."),
         (status = 409, description = "The caller used an API token, which has no session to end.")))]
 pub(super) async fn delete(state: State<Arc<CoreState>>, caller: Caller) -> ApiResult<Response> {
@@ -131,7 +131,7 @@ pub(super) async fn delete(state: State<Arc<CoreState>>, caller: Caller) -> ApiR
 }
 
 #[utoipa::path(put, path = "/api/v1/session/password", request_body = ChangePassword,
-    operation_id = "change_password", tag = "session",
+    operation_id = "change_password",
     responses((status = 204, description = "The password is changed, and the user's other sessions are ended.")))]
 pub(super) async fn change_password(
     state: State<Arc<IdentityState>>,
@@ -157,7 +157,7 @@ pub(super) async fn change_password(
 }
 
 #[utoipa::path(post, path = "/api/v1/invitations/accept", request_body = AcceptInvitation,
-    operation_id = "accept_invitation", tag = "session", security(()),
+    operation_id = "accept_invitation", security(()),
     responses((status = 201, body = Session, description = "The invitation is accepted and the user is signed in."),
         (status = 401, description = "The address has an account, whose password or second factor is required."),
         (status = 404, description = "The invitation is wrong, used or expired."),

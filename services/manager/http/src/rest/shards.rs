@@ -15,7 +15,7 @@ use super::access::OrganizationContext;
 use super::body::JsonBody;
 use super::extract::{PageQuery, page};
 
-#[utoipa::path(get, path = "/api/v1/fleet/shards", operation_id = "list_shards", tag = "fleet", params(PageQuery),
+#[utoipa::path(get, path = "/api/v1/fleet/shards", operation_id = "list_shards", params(PageQuery),
     responses((status = 200, body = Page<ShardInfo>)))]
 pub(super) async fn list(
     state: State<Arc<LifecycleState>>,
@@ -28,7 +28,7 @@ pub(super) async fn list(
 }
 
 #[utoipa::path(get, path = "/api/v1/organizations/{organization}/shard", operation_id = "get_organization_shard",
-    tag = "fleet", params(("organization" = String, Path)),
+    params(("organization" = String, Path)),
     responses((status = 200, body = OrganizationShard)))]
 pub(super) async fn organization_shard(
     state: State<Arc<LifecycleState>>,
@@ -38,7 +38,7 @@ pub(super) async fn organization_shard(
 }
 
 #[utoipa::path(post, path = "/api/v1/organizations/{organization}/move", operation_id = "move_organization",
-    tag = "fleet", params(("organization" = String, Path)), request_body = MoveOrganization,
+    params(("organization" = String, Path)), request_body = MoveOrganization,
     responses((status = 202, description = "New clusters start in the shard. The others move there while they serve.", body = OrganizationShard),
         (status = 409, description = "The shard does not exist, or has no shared cell.")))]
 pub(super) async fn move_organization(

@@ -28,7 +28,7 @@ fn require_sign_up(state: &CoreState) -> ApiResult<()> {
     Err(ApiError::Forbidden("sign-up is turned off in this fleet; ask for an invitation"))
 }
 
-#[utoipa::path(get, path = "/api/v1/sign-ups", operation_id = "get_sign_up_policy", tag = "accounts",
+#[utoipa::path(get, path = "/api/v1/sign-ups", operation_id = "get_sign_up_policy",
     responses((status = 200, body = SignUpPolicy)))]
 pub(super) async fn policy(state: State<Arc<CoreState>>) -> ApiResult<Json<SignUpPolicy>> {
     Ok(Json(SignUpPolicy {
@@ -39,7 +39,6 @@ pub(super) async fn policy(state: State<Arc<CoreState>>) -> ApiResult<Json<SignU
 }
 
 #[utoipa::path(post, path = "/api/v1/sign-ups", request_body = CreateEmailLink, operation_id = "create_sign_up",
-    tag = "accounts",
     responses((status = 202, body = EmailLinkReceipt, description = "A link was sent. Nothing exists until it is used."),
         (status = 403, description = "Sign-up is turned off.")))]
 pub(super) async fn start(
@@ -55,7 +54,7 @@ pub(super) async fn start(
 }
 
 #[utoipa::path(post, path = "/api/v1/sign-ups/confirm", request_body = ConfirmSignUp,
-    operation_id = "confirm_sign_up", tag = "accounts",
+    operation_id = "confirm_sign_up",
     responses((status = 201, body = Session, description = "The organization exists, and its admin is signed in."),
         (status = 202, body = PendingSignUp, description = "An operator must approve the sign-up. The decision is sent by email."),
         (status = 401, description = "The address has an account, whose password or second factor is required."),
@@ -83,7 +82,7 @@ pub(super) async fn confirm(
     }
 }
 
-#[utoipa::path(get, path = "/api/v1/fleet/sign-ups", operation_id = "list_pending_sign_ups", tag = "accounts",
+#[utoipa::path(get, path = "/api/v1/fleet/sign-ups", operation_id = "list_pending_sign_ups",
     params(PageQuery), responses((status = 200, body = Page<PendingSignUp>)))]
 pub(super) async fn list_pending(
     state: State<Arc<CoreState>>,
@@ -95,7 +94,7 @@ pub(super) async fn list_pending(
 }
 
 #[utoipa::path(post, path = "/api/v1/fleet/sign-ups/{name}/approve", operation_id = "approve_sign_up",
-    tag = "accounts", params(("name" = String, Path, description = "Name of the requested organization")),
+    params(("name" = String, Path, description = "Name of the requested organization")),
     responses((status = 200, body = SignUpDecision, description = "The organization exists, with the plan `sign-up`."),
         (status = 409, description = "The name was taken, or the person's account was erased, in the meantime.")))]
 pub(super) async fn approve(
@@ -107,7 +106,7 @@ pub(super) async fn approve(
 }
 
 #[utoipa::path(post, path = "/api/v1/fleet/sign-ups/{name}/reject", operation_id = "reject_sign_up",
-    tag = "accounts", params(("name" = String, Path, description = "Name of the requested organization")),
+    params(("name" = String, Path, description = "Name of the requested organization")),
     responses((status = 200, body = SignUpDecision, description = "The sign-up has ended. It counts against its mailbox until it is 30 days old.")))]
 pub(super) async fn reject(
     state: State<Arc<CoreState>>,

@@ -224,7 +224,7 @@ pub(super) async fn sign_out(state: &CoreState, caller: &Caller) -> ApiResult<Re
     Ok((StatusCode::NO_CONTENT, [(SET_COOKIE, cookie(access::COOKIE, "", "Strict", 0))]).into_response())
 }
 
-#[utoipa::path(post, path = "/api/v1/session/cli-codes", operation_id = "create_cli_code", tag = "session",
+#[utoipa::path(post, path = "/api/v1/session/cli-codes", operation_id = "create_cli_code",
     description = "Starts a second session for `roadstead login --browser`. It ends no later than the caller's can.",
     request_body = CreateCliCode, responses((status = 201, body = CliCode)))]
 pub(super) async fn create_cli_code(
@@ -242,7 +242,7 @@ pub(super) async fn create_cli_code(
     Ok((StatusCode::CREATED, Json(CliCode { code: sso::cli_code(&state, &request.challenge, &credential)? })))
 }
 
-#[utoipa::path(post, path = "/api/v1/cli-sign-ins", operation_id = "redeem_cli_code", tag = "session", security(()),
+#[utoipa::path(post, path = "/api/v1/cli-sign-ins", operation_id = "redeem_cli_code", security(()),
     request_body = RedeemCliCode, responses((status = 201, body = CliCredential),
         (status = 401, description = "The code is wrong or expired, or the verifier does not match.")))]
 pub(super) async fn redeem_cli_code(

@@ -29,7 +29,7 @@ pub(super) struct OrganizationQuery {
 }
 
 #[utoipa::path(get, path = "/api/v1/tokens", params(PageQuery, OrganizationQuery), operation_id = "list_tokens",
-    tag = "tokens", responses((status = 200, body = Page<ApiToken>),
+    responses((status = 200, body = Page<ApiToken>),
         (status = 404, description = "The organization does not exist or is not visible to the caller.")))]
 pub(super) async fn list(
     state: State<Arc<CoreState>>,
@@ -50,7 +50,7 @@ pub(super) async fn list(
 }
 
 #[utoipa::path(post, path = "/api/v1/tokens", request_body = CreateToken, operation_id = "create_token",
-    tag = "tokens", responses((status = 201, body = CreatedToken),
+    responses((status = 201, body = CreatedToken),
         (status = 404, description = "The organization or the cluster does not exist or is not visible to the caller.")))]
 pub(super) async fn create(
     state: State<Arc<CoreState>>,
@@ -152,7 +152,7 @@ pub(super) async fn create(
 }
 
 #[utoipa::path(get, path = "/api/v1/tokens/{token}", params(("token" = String, Path)),
-    operation_id = "get_token", tag = "tokens",
+    operation_id = "get_token",
     responses((status = 200, body = ApiToken)))]
 pub(super) async fn get(
     state: State<Arc<CoreState>>,
@@ -164,7 +164,7 @@ pub(super) async fn get(
 }
 
 #[utoipa::path(delete, path = "/api/v1/tokens/{token}", params(("token" = String, Path)),
-    operation_id = "delete_token", tag = "tokens", responses((status = 204)))]
+    operation_id = "delete_token", responses((status = 204)))]
 pub(super) async fn delete(
     state: State<Arc<CoreState>>,
     caller: Caller,

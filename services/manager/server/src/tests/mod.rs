@@ -50,6 +50,7 @@ mod problems;
 mod races;
 mod recovery;
 mod replication;
+mod rest_reference;
 mod retained_volumes;
 mod revocations;
 mod safeguards;
