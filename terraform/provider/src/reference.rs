@@ -1,5 +1,4 @@
-//! Generates `docs/reference/terraform.md`, and `terraform/docs` in the Terraform registry's format, from the schemas
-//! and the examples in `terraform/examples`.
+//! Generates `terraform/docs`, in the Terraform registry's format, from the schemas and `terraform/examples`.
 //!
 //! `EXPECTORATE=overwrite cargo nextest run -p terraform-provider-roadstead reference` rewrites the files.
 
@@ -9,19 +8,6 @@ use std::path::{Path, PathBuf};
 use crate::resources::ephemeral;
 use crate::schema::{Attribute, AttributeSource, AttributeType, OnChange, Schema};
 use crate::value::TerraformValue;
-
-const FILE: &str = "docs/reference/terraform.md";
-
-const INTRODUCTION: &str = "\
-# Terraform reference
-
-<!-- Generated from the schemas in terraform/provider/src. To update this file, run:
-     EXPECTORATE=overwrite cargo nextest run -p terraform-provider-roadstead reference -->
-
-The provider's source address is `HOST/roadstead/roadstead`, where `HOST` is the address of your fleet's manager. \
-Nested objects are attributes and not blocks, \
-so they are written with an equals sign: `timeouts = { create = \"20m\" }`. See the [guide](../guides/terraform.md) first.
-";
 
 /// A group of types. Its `subcategory` in the registry's format is the audience and the subject.
 struct Subcategory {
@@ -154,10 +140,7 @@ impl DocumentedType {
 #[test]
 fn the_reference_pages_are_current() {
     let types = documented_types();
-    let mut pages = vec![
-        (FILE.to_owned(), render_overview(&types)),
-        ("terraform/docs/index.md".to_owned(), render_index(&types)),
-    ];
+    let mut pages = vec![("terraform/docs/index.md".to_owned(), render_index(&types))];
     pages.extend(types.iter().map(|one| (one.page(), one.render())));
 
     for (name, text) in &pages {
@@ -221,21 +204,6 @@ fn summary(schema: &Schema) -> String {
     description.split_once(". ").map_or_else(|| description.to_owned(), |(first, _)| format!("{first}."))
 }
 
-fn render_overview(types: &[DocumentedType]) -> String {
-    let mut page = INTRODUCTION.to_owned();
-    write_section(&mut page, "## Provider configuration", &crate::settings::schema());
-    for (audience, introduction) in AUDIENCES {
-        writeln!(page, "\n## {audience}\n\n{introduction}").unwrap();
-        for subcategory in SUBCATEGORIES.iter().filter(|subcategory| subcategory.audience == audience) {
-            for one in types.iter().filter(|one| subcategory.contains(one)) {
-                write_section(&mut page, &format!("### {} `{}`", one.kind, one.name), &one.schema);
-                writeln!(page, "\n[Example](../../{})", one.page()).unwrap();
-            }
-        }
-    }
-    page
-}
-
 /// Renders the provider's own page, with a list of all types.
 fn render_index(types: &[DocumentedType]) -> String {
     let mut page =
@@ -266,11 +234,6 @@ fn render_page(title: &str, subcategory: &str, notice: &str, schema: &Schema, ex
     );
     write_table(&mut page, schema);
     page
-}
-
-fn write_section(page: &mut String, heading: &str, schema: &Schema) {
-    writeln!(page, "\n{heading}\n\n{}\n", schema.description).unwrap();
-    write_table(page, schema);
 }
 
 fn write_table(page: &mut String, schema: &Schema) {
