@@ -20,7 +20,7 @@ use super::{
     source_address,
 };
 
-/// The design goal is ten thousand clusters on a small machine (`docs/architecture.md`).
+/// The design goal is ten thousand clusters on a small machine.
 const DEFAULT_MAX_REPLICAS: u32 = 10_000;
 
 /// Leaves the resolver time for its second name server, which it asks after five seconds.
