@@ -1,4 +1,4 @@
-//! Builds the fleet by running the commands of the operator guide.
+//! Builds the fleet by running the commands of the guide `docs/operations/systemd.md`.
 
 use std::fs;
 
@@ -6,13 +6,13 @@ use anyhow::{Context, Result, ensure};
 
 use super::lab::{Lab, MACHINES, eventually, machines, yaml_lines, zone_of};
 
-/// Returns the shell code blocks below a heading of the operator guide.
+/// Returns the shell code blocks below a heading of the guide.
 ///
 /// The machines have the binary already, and no systemd. Commands that need a package manager are left out, and
 /// so is `--install`. The caller starts each service instead.
 pub fn blocks(heading: &str) -> Result<Vec<String>> {
-    let guide = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/operator-guide.md"))?;
-    let (_, rest) = guide.split_once(&format!("\n### {heading}\n")).context(heading.to_owned())?;
+    let guide = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/operations/systemd.md"))?;
+    let (_, rest) = guide.split_once(&format!("\n## {heading}\n")).context(heading.to_owned())?;
     let section = rest.split("\n##").next().unwrap_or_default();
     let blocks = section.split("```sh\n").skip(1).filter_map(|block| block.split("```").next());
     Ok(blocks.map(without_install).collect())

@@ -1,7 +1,7 @@
 //! Tests a fleet on many machines: two managers, two gateways and six cells in three zones, with PostgreSQL,
 //! S3, DNS, and a node behind NAT.
 //!
-//! The fleet is built with the operator guide's commands (`guide`) in network namespaces (`lab`). It then goes
+//! The fleet is built with the systemd guide's commands (`guide`) in network namespaces (`lab`). It then goes
 //! through the events in [`EVENTS`], one after another, because building it takes longer than most of them. The
 //! fault matrix (`matrix`) uses the same fleet.
 //!

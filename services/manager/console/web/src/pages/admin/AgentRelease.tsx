@@ -39,8 +39,8 @@ export default function AgentRelease({ path }: { path: string }) {
           {({ version, files }) =>
             files.length === 0 ? (
               <Empty title="No clients are published">
-                Tenants cannot get the CLI or the Terraform provider until you publish them. The operator guide has the
-                steps.
+                Tenants cannot get the CLI or the Terraform provider until you publish them. The steps are in
+                docs/operations/clients.md.
               </Empty>
             ) : (
               <Table label="Clients" head={["Program", "Version", "Platform", "Size"]}>
