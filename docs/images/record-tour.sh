@@ -5,7 +5,7 @@
 # `roadstead`, `kubectl`, `asciinema` (version 2, as in Debian 12) and `npx` on the PATH. The tour creates the
 # clusters `shop` and `staging`, and leaves them running.
 #
-# The session also appears in the terminal. If its output has changed, copy it into the README.
+# The session also appears in the terminal. If its commands have changed, copy them into the README.
 set -euo pipefail
 
 # Longer waits are cut to this length, so the recording does not show how fast Roadstead is.

@@ -79,7 +79,7 @@ mv image "$1"
 "#;
 
 #[test]
-#[ignore = "needs root on x86-64, and traefik 3.7.1 on PATH; see CONTRIBUTING.md"]
+#[ignore = "needs root on x86-64, and traefik 3.7.1 on PATH; see docs/contributing/long-tests.md"]
 fn traefik_routes_a_request() -> Result<()> {
     let fleet = TestFleet::start(FleetOptions { nodes: 1, ..FleetOptions::default() })?;
     let kubectl = fleet.kubectl();

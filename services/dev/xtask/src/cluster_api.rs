@@ -24,7 +24,11 @@ pub fn test(upstream: &Path) -> Result<()> {
     let upstream =
         upstream.canonicalize().with_context(|| format!("failed to find {}", upstream.display()))?;
     for file in ["bin/manager", "bin/kubeadm-bootstrap-manager", "config/crd/bases"] {
-        ensure!(upstream.join(file).exists(), "{} has no {file}; see CONTRIBUTING.md", upstream.display());
+        ensure!(
+            upstream.join(file).exists(),
+            "{} has no {file}; see docs/contributing/long-tests.md",
+            upstream.display()
+        );
     }
 
     let target = target_dir()?;
