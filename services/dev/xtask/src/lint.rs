@@ -9,7 +9,7 @@ use anyhow::Result;
 
 use crate::command::{cargo, output, run};
 use crate::stages::FailedStages;
-use crate::{features, layers, tools};
+use crate::{features, layers, site, tools};
 
 /// Packages from conda-forge. They are pinned, because another version may format differently or have other rules.
 const LINTERS: &str =
@@ -34,6 +34,10 @@ pub fn check(root: &Path, target: &Path) -> Result<()> {
         run(tool("shellcheck")?.args(scripts.lines()))
     });
     stages.run("lychee", || run(tool("lychee")?.arg(".")));
+    stages.run("site", || {
+        let site = site::build(root, target)?;
+        run(tool("lychee")?.args(["--extensions=html", "--no-ignore", "--exclude-path=404.html"]).arg(site))
+    });
     stages.run("rustfmt", || run(cargo().args(["fmt", "--all", "--", "--check"])));
     stages.run("clippy", || {
         run(cargo().args(["clippy", "--workspace", "--all-targets", "--keep-going", "--", "-Dwarnings"]))

@@ -29,6 +29,7 @@ mod pgo;
 mod python;
 mod raft_copies;
 mod root_file_system;
+mod site;
 mod stages;
 mod terraform;
 mod test_run;
@@ -72,6 +73,12 @@ enum XtaskCommand {
     Test(test_run::TestOptions),
     /// Run the static checks: dependency rules, licenses, formatters, linters and rustdoc
     Lint,
+    /// Build the documentation site into `target/site`. Needs micromamba
+    Docs {
+        /// Also serve it at <http://localhost:3000>
+        #[arg(long)]
+        serve: bool,
+    },
     /// Run upstream's conformance and end-to-end tests, and compare our API server with upstream's
     // The script defines the arguments, so it also prints the help.
     #[command(disable_help_flag = true)]
@@ -174,6 +181,8 @@ fn execute(task: XtaskCommand) -> Result<()> {
         }
         XtaskCommand::Test(options) => test_run::run_tests(&options),
         XtaskCommand::Lint => lint::check(&root()?, &target_dir()?),
+        XtaskCommand::Docs { serve: true } => site::serve(&root()?, &target_dir()?),
+        XtaskCommand::Docs { serve: false } => site::build(&root()?, &target_dir()?).map(drop),
         XtaskCommand::Conformance { arguments } => {
             packages::install_for_nodes()?;
             let target = target_dir()?;
