@@ -21,8 +21,8 @@ const GET_MARKER: &str = "get configmap marker -o jsonpath={.data.value}";
 /// The file in the fixture with a revision of `single` at which the marker still had the value `first`.
 const EARLY_REVISION_FILE: &str = "early-revision";
 /// Written by release 0.1.0.
-const SUPPORTED_FIXTURE: &str = "formats/2/data-directory.tar.gz";
-/// It may be written again until its format is released.
+const OLDEST_FIXTURE: &str = "formats/2/data-directory.tar.gz";
+/// Written by release 0.2.0.
 const NEWEST_FIXTURE: &str = "formats/3/data-directory.tar.gz";
 /// Written by commit 1d46eaa, in format 1.
 const UNSUPPORTED_FIXTURE: &str = "data-directory-1d46eaa.tar.gz";
@@ -62,7 +62,7 @@ fn an_unsupported_data_directory_is_refused_and_left_untouched() -> Result<()> {
 #[test]
 #[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn an_old_data_directory_is_served() -> Result<()> {
-    let fleet = start_old_fleet(SUPPORTED_FIXTURE)?;
+    let fleet = start_old_fleet(OLDEST_FIXTURE)?;
 
     // After a rollback, release 0.1.0 would not see new prices.
     let refusal =
@@ -75,13 +75,23 @@ fn an_old_data_directory_is_served() -> Result<()> {
 #[ignore = "slow; run `cargo xtask test --system`"]
 fn an_old_data_directory_of_the_newest_format_is_served() -> Result<()> {
     let fleet = start_old_fleet(NEWEST_FIXTURE)?;
-    fleet.with_diagnostics(check_contents(&fleet))
+    fleet.with_diagnostics(check_newest_contents(&fleet))
 }
 
-/// The database is recovered into PostgreSQL, although SQLite wrote its dump.
 #[test]
 #[ignore = "needs PostgreSQL; run `cargo xtask test --system`"]
 fn an_old_bucket_brings_back_the_whole_fleet() -> Result<()> {
+    recover_from_bucket(OLDEST_FIXTURE, check_contents)
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run `cargo xtask test --system`"]
+fn an_old_bucket_of_the_newest_format_brings_back_the_whole_fleet() -> Result<()> {
+    recover_from_bucket(NEWEST_FIXTURE, check_newest_contents)
+}
+
+/// Recovers a fixture's fleet from its backups alone. The database becomes PostgreSQL, although SQLite wrote its dump.
+fn recover_from_bucket(name: &str, check: fn(&TestFleet) -> Result<()>) -> Result<()> {
     let mut postgres = TestPostgres::start()?;
     let database = postgres.database()?;
     let mut fleet = TestFleet::start(FleetOptions { cells: 3, demo: false, ..FleetOptions::default() })?;
@@ -91,7 +101,7 @@ fn an_old_bucket_brings_back_the_whole_fleet() -> Result<()> {
     let data = fleet.data().to_owned();
     std::fs::remove_dir_all(&data)?;
     std::fs::create_dir(&data)?;
-    unpack(SUPPORTED_FIXTURE, &data)?;
+    unpack(name, &data)?;
     std::fs::remove_dir_all(data.join("cells"))?;
     std::fs::remove_file(data.join("manager.db"))?;
 
@@ -105,10 +115,27 @@ fn an_old_bucket_brings_back_the_whole_fleet() -> Result<()> {
     fleet.add_args(&["--database", &database]);
     fleet.restart()?;
     wait_for_recovery_status(&fleet, |status| status["clusters"].as_array().is_some_and(Vec::is_empty))?;
-    fleet.with_diagnostics(check_contents(&fleet))
+    fleet.with_diagnostics(check(&fleet))
 }
 
-/// Checks that the fleet has everything that `write_missing_data_directory` has created.
+/// Like [`check_contents`], and also checks what only `NEWEST_FIXTURE` has.
+fn check_newest_contents(fleet: &TestFleet) -> Result<()> {
+    check_contents(fleet)?;
+    check_outputs(
+        fleet,
+        &[
+            ("member list --org acme", "guest"),
+            ("fleet operator list", "support"),
+            ("fleet branding get", "Example-Cloud"),
+            ("fleet safeguard list", "report-only"),
+            ("fleet prices get --plan team", "0.25"),
+            ("cluster settings get --cluster single --org acme -o json", r#""before_deletion": true"#),
+            ("cluster settings get --cluster forked --org acme -o json", r#""block_outbound": true"#),
+        ],
+    )
+}
+
+/// Checks that the fleet has the contents that all supported fixtures share.
 fn check_contents(fleet: &TestFleet) -> Result<()> {
     let hibernated = fleet.cli("cluster get asleep --org acme -o json")?;
     ensure!(hibernated.contains("over budget"), "{hibernated}");
@@ -128,17 +155,25 @@ fn check_contents(fleet: &TestFleet) -> Result<()> {
     }
     kubectl(fleet, "acme", "single")?.ok("get widgets.example.com")?;
 
-    for (command, expected) in [
-        ("member list --org acme", "ann@example.com"),
-        ("member list --org acme", "late@example.com"),
-        ("nodepool list --cluster demo --org demo", "workers"),
-        ("cluster storage single --org acme", "of 200 MiB"),
-        ("service-account list --org acme", "ci"),
-        ("access list --cluster single --org acme", "bob@example.com"),
-        ("org webhook list --org acme", "https://alerts.invalid/"),
-        ("billing subscription --org acme", "team"),
-        ("billing prices --org acme", "0.5"),
-    ] {
+    check_outputs(
+        fleet,
+        &[
+            ("member list --org acme", "ann@example.com"),
+            ("member list --org acme", "late@example.com"),
+            ("nodepool list --cluster demo --org demo", "workers"),
+            ("cluster storage single --org acme", "of 200 MiB"),
+            ("service-account list --org acme", "ci"),
+            ("access list --cluster single --org acme", "bob@example.com"),
+            ("org webhook list --org acme", "https://alerts.invalid/"),
+            ("billing subscription --org acme", "team"),
+            ("billing prices --org acme", "0.5"),
+        ],
+    )
+}
+
+/// Checks that the output of each command contains the given text.
+fn check_outputs(fleet: &TestFleet, cases: &[(&str, &str)]) -> Result<()> {
+    for (command, expected) in cases {
         let output = fleet.cli(command)?;
         ensure!(output.contains(expected), "{command}: {output}");
     }
@@ -148,7 +183,7 @@ fn check_contents(fleet: &TestFleet) -> Result<()> {
 #[test]
 #[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn an_old_backup_can_be_forked_and_restored() -> Result<()> {
-    let fleet = start_old_fleet(SUPPORTED_FIXTURE)?;
+    let fleet = start_old_fleet(OLDEST_FIXTURE)?;
     let early_revision = std::fs::read_to_string(fleet.data().join(EARLY_REVISION_FILE))?;
     grant_access(&fleet, "acme", "single")?;
 
@@ -194,6 +229,12 @@ fn write_missing_data_directory() -> Result<()> {
         "org webhook create alerts --org acme --url https://alerts.invalid/",
         "access create bob --cluster single --org acme --principal bob@example.com --policy edit --yes",
         "member create ann@example.com --org acme --role developer",
+        "member create eve@example.com --org acme --role guest",
+        "fleet operator create sam@example.com --role support",
+        "fleet branding update --set name=Example-Cloud",
+        "fleet safeguard set replica-digest --mode report-only",
+        "fleet prices update --plan team --set replicated_active_hour=0.25",
+        "cluster settings update --cluster single --org acme --set volume_snapshots.before_deletion=true",
     ] {
         fleet.cli(command)?;
     }

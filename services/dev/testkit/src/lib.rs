@@ -1,6 +1,7 @@
 //! Helpers for end-to-end tests and benchmarks: a fleet started from the real binary, the real `kubectl` and
 //! `terraform`, a second machine made of namespaces, and a plain HTTPS client for loads that kubectl cannot
-//! generate. [`Scenarios`] runs several scenarios on one expensive fixture.
+//! generate. [`Scenarios`] runs several scenarios on one expensive fixture. [`NodeSample`] has the frozen samples of a
+//! node's files.
 //!
 //! Not here: mocks, or anything in-process. A test that needs those belongs next to the code that it tests.
 
@@ -11,6 +12,7 @@ pub mod guest;
 mod isolation;
 mod kubectl;
 mod machine;
+mod node_sample;
 mod postgres;
 pub mod postgres_pod;
 mod process;
@@ -31,6 +33,7 @@ pub use fleet::{
 pub use isolation::rerun_in_namespaces;
 pub use kubectl::{CommandOutput, Kubectl};
 pub use machine::{TestMachine, remove_cgroup, write_demo_image};
+pub use node_sample::NodeSample;
 pub use postgres::TestPostgres;
 pub use process::{
     children_of, command_line_of, command_with_death_signal, output_of, spawn_child, stdout_of,

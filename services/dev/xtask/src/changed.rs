@@ -17,7 +17,9 @@ const READERS: &[(&str, &[&str])] = &[
     ("terraform/", &[TERRAFORM]),
     ("services/cluster-api/manifests/", &[crate::cluster_api::PROVIDER, "xtask"]),
     ("services/run/packaging/", &["fleet-model", "host-config", "host-installer", "xtask"]),
-    ("tests/fixtures/", &["cell-server", "fleet-model", "fleet-rpc"]),
+    ("tests/fixtures/", &["cell-server", "fleet-model", "fleet-rpc", "store-raft"]),
+    ("tests/fixtures/formats/3/node/", &["host-installer", "node-agent", "node-csi", "node-dataplane"]),
+    ("tests/fixtures/formats/3/node/", &["node-devices", "node-kubelet", "node-volumes"]),
     ("docs/operations/aws-iam-policy.json", &["cloud-aws"]),
     ("docs/reference/", &["manager-server", TERRAFORM]),
 ];

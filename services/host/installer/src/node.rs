@@ -157,13 +157,18 @@ fn set_kernel_settings() -> Result<()> {
 
 /// Removes the service of a node that has left. Does nothing if there is no service for `data_dir`.
 pub fn remove(data_dir: &Path) -> Result<()> {
-    let marker = format!("\nRequiresMountsFor={}\n", std::path::absolute(data_dir)?.display());
-    if base_files::read_text(&unit_file())?.is_some_and(|unit| unit.contains(&marker)) {
+    let data_dir = std::path::absolute(data_dir)?;
+    if base_files::read_text(&unit_file())?.is_some_and(|unit| is_unit_for(&unit, &data_dir)) {
         run(Command::new("systemctl").args(["disable", "--now", UNIT]))?;
         std::fs::remove_file(unit_file()).with_context(|| format!("failed to remove {UNIT}"))?;
         base_files::remove_if_present(Path::new(SYSCTL_FILE))?;
     }
     Ok(())
+}
+
+/// Returns true if the text `unit` is that of the node in the absolute path `data_dir`.
+fn is_unit_for(unit: &str, data_dir: &Path) -> bool {
+    unit.contains(&format!("\nRequiresMountsFor={}\n", data_dir.display()))
 }
 
 fn unit_file() -> std::path::PathBuf {
@@ -202,6 +207,8 @@ WantedBy=multi-user.target
 
 #[cfg(test)]
 mod tests {
+    use dev_testkit::NodeSample;
+
     use super::*;
 
     #[test]
@@ -216,6 +223,14 @@ mod tests {
             std::fs::create_dir_all(path.parent().unwrap()).unwrap();
             std::fs::write(path, "").unwrap();
             assert_eq!(is_only_a_node(root.path()), expected, "{file}");
+        }
+    }
+
+    #[test]
+    fn samples_of_the_unit_are_recognized() {
+        for sample in NodeSample::all() {
+            let file = sample.root().join(unit_file().strip_prefix("/").unwrap());
+            assert!(is_unit_for(&std::fs::read_to_string(file).unwrap(), Path::new("/var/lib/roadstead")));
         }
     }
 }

@@ -34,6 +34,9 @@ const ADDRESS_APPROVAL_DELAY: Duration = Duration::from_secs(15);
 /// Interval between checks of the wall clock. Timers do not notice a suspend or a clock jump.
 const DEADLINE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The file in the data directory with the serving certificate and its key.
+const SERVING_FILE: &str = "pki/serving.pem";
+
 /// The certificates that the kubelet's server needs.
 pub struct CurrentCertificates {
     pub serving: watch::Receiver<Option<CertificateAndKey>>,
@@ -108,7 +111,7 @@ pub async fn rotate_serving_certificate(
     serving: watch::Sender<Option<CertificateAndKey>>,
     bundle: RotatedBundle,
 ) {
-    let path = config.data_dir.join("pki/serving.pem");
+    let path = config.data_dir.join(SERVING_FILE);
     // A certificate without the address is replaced at once. Until then, it keeps logs and exec working.
     let stored = load_serving_certificate(&path);
     serving.send_replace(stored.clone());
@@ -269,6 +272,7 @@ mod tests {
     use std::time::SystemTime;
 
     use base_net::pki::{Ca, YEAR, certs_from_pem, key_from_pem};
+    use dev_testkit::NodeSample;
     use hyper_util::rt::{TokioExecutor, TokioIo};
     use k8s_openapi::ByteString;
     use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
@@ -431,6 +435,14 @@ mod tests {
             [(0, 1000, 0.0, 500), (0, 1000, 1.0, 700), (500, 1500, 0.5, 1100), (1000, 1000, 0.5, 1000)]
         {
             assert_eq!(rotation_deadline(timestamp(from), timestamp(until), jitter), timestamp(expected));
+        }
+    }
+
+    #[test]
+    fn samples_of_the_serving_certificate_are_loaded() {
+        for sample in NodeSample::all() {
+            let stored = load_serving_certificate(&sample.data_dir().join(SERVING_FILE)).unwrap();
+            assert!(covers_address(&stored, IpAddr::from([192, 0, 2, 10])));
         }
     }
 }

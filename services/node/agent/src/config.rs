@@ -433,6 +433,8 @@ pub enum AgentError {
 
 #[cfg(test)]
 mod tests {
+    use dev_testkit::NodeSample;
+
     use super::*;
 
     #[test]
@@ -457,5 +459,18 @@ mod tests {
 
         std::fs::write(&path, "name: a\nnonsense: 1\n").unwrap();
         assert!(matches!(NodeConfig::read(&path), Err(AgentError::Config { .. })));
+    }
+
+    #[test]
+    fn samples_of_the_configuration_keep_their_values() {
+        for sample in NodeSample::all() {
+            for name in [CONFIG_FILE, crate::companion::COMPANION_CONFIG_FILE] {
+                let file = sample.data_dir().join(name);
+                let config = NodeConfig::read(&file).unwrap();
+                sample.assert_fields_kept(&file, &serde_json::json!(config));
+                // The running containerd and dataplane have their sockets there.
+                assert_eq!(crate::run::state_dir(&config), Path::new("/run/roadstead-c9c6d3"));
+            }
+        }
     }
 }

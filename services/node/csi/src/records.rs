@@ -202,6 +202,8 @@ pub(crate) fn list_dir(dir: &Path) -> io::Result<Vec<PathBuf>> {
 
 #[cfg(test)]
 mod tests {
+    use dev_testkit::NodeSample;
+
     use super::*;
 
     #[test]
@@ -219,5 +221,20 @@ mod tests {
         load().add(&root.path().join("pods/u1").join(CSI_DIR).join("pv"), &record).unwrap();
         assert_eq!(load().user_count(&record), 2);
         assert_eq!(load().pending_unstage(root.path()), [record]);
+    }
+
+    #[test]
+    fn samples_of_the_records_keep_their_values() {
+        for sample in NodeSample::all() {
+            let root = sample.kubelet_dir();
+            let records = PublicationRecords::load(&root).unwrap();
+            assert_eq!(records.by_dir.lock().len(), 3);
+            for (dir, record) in records.by_dir.lock().iter() {
+                sample.assert_fields_kept(&dir.join(RECORD_FILE), &serde_json::json!(record));
+            }
+
+            let [staged] = records.pending_unstage(&root).try_into().unwrap();
+            assert_eq!(records.get(&staged.staging_dir(&root)), Some(staged));
+        }
     }
 }

@@ -228,6 +228,8 @@ impl ControlChannel {
 mod tests {
     use std::net::{Ipv4Addr, TcpStream};
 
+    use dev_testkit::NodeSample;
+
     use super::*;
 
     #[tokio::test]
@@ -252,5 +254,20 @@ mod tests {
             assert_eq!(listener.accept().unwrap().1, client.local_addr().unwrap());
         }
         receiver.closed().await;
+    }
+
+    #[test]
+    fn samples_of_the_messages_keep_their_values() {
+        fn check<T: Serialize + DeserializeOwned>(sample: &NodeSample, name: &str) {
+            let file = sample.root().join("dataplane-messages").join(name);
+            let message: T = serde_json::from_slice(&std::fs::read(&file).unwrap()).unwrap();
+            sample.assert_fields_kept(&file, &serde_json::json!(message));
+        }
+        for sample in NodeSample::all() {
+            check::<DataplaneLaunch>(&sample, "launch.json");
+            check::<DataplaneRequest>(&sample, "update.json");
+            check::<DataplaneRequest>(&sample, "retire.json");
+            check::<DataplaneStatus>(&sample, "status.json");
+        }
     }
 }

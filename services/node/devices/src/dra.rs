@@ -26,6 +26,9 @@ use crate::health::{HealthCache, HealthTable};
 use crate::proto::dra::{Claim, Claims, Device, PreparedClaims, UnpreparedClaims};
 use crate::{Checkpoint, call_with_timeout};
 
+/// The file in the kubelet's directory that lists the prepared claims.
+const CHECKPOINT_FILE: &str = "resource-claims.json";
+
 /// Supported gRPC services, in order of preference.
 const SERVICES: [&str; 2] = ["v1.DRAPlugin", "v1beta1.DRAPlugin"];
 
@@ -94,7 +97,7 @@ impl DraManager {
         client: kube::Client,
         tasks: &TaskGroup,
     ) -> Result<Arc<DraManager>> {
-        let uses = Checkpoint::open(root.join("resource-claims.json"))?;
+        let uses = Checkpoint::open(root.join(CHECKPOINT_FILE))?;
         let manager = Arc::new(DraManager {
             node_name: node_name.to_owned(),
             client,
@@ -460,6 +463,8 @@ fn matches_request(device: &Device, request: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use dev_testkit::NodeSample;
+
     use super::*;
 
     #[test]
@@ -511,5 +516,14 @@ mod tests {
             error.to_string(),
             "old ResourceClaim with same name gpus and different UID 1 still exists"
         );
+    }
+
+    #[test]
+    fn samples_of_the_checkpoint_keep_their_values() {
+        for sample in NodeSample::all() {
+            let file = sample.kubelet_dir().join(CHECKPOINT_FILE);
+            let uses = Checkpoint::<Vec<ClaimUse>>::open(file.clone()).unwrap();
+            sample.assert_fields_kept(&file, &serde_json::json!(*uses.read()));
+        }
     }
 }

@@ -351,11 +351,23 @@ fn is_extended_resource(resource: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use dev_testkit::NodeSample;
+
+    use super::*;
+
     #[test]
     fn plugins_offer_extended_resources_only() {
-        assert!(super::is_extended_resource("nvidia.com/mig-1g.5gb"));
+        assert!(is_extended_resource("nvidia.com/mig-1g.5gb"));
         for name in ["cpu", "kubernetes.io/gpu", "requests.a.com/gpu", "a.com/", "a.com/b/c"] {
-            assert!(!super::is_extended_resource(name), "{name}");
+            assert!(!is_extended_resource(name), "{name}");
+        }
+    }
+
+    #[tokio::test]
+    async fn samples_of_the_checkpoint_name_their_resource() {
+        for sample in NodeSample::all() {
+            let plugins = DevicePluginManager::start(&sample.kubelet_dir(), &TaskGroup::new()).unwrap();
+            assert!(plugins.has_resource("example.com/gpu"));
         }
     }
 }

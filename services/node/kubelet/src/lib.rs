@@ -138,7 +138,7 @@ impl Kubelet {
                 .map_err(runtime_error)?
                 .with_observer(metrics::record_runtime_call);
             let runtime = cri.features().await.map_err(runtime_error)?;
-            let path = config.root_dir.join("image-pulls.json");
+            let path = config.root_dir.join(images::access::RECORDS_FILE);
             let present = cri.list_images().await.map_err(runtime_error)?;
             let image_access = images::access::ImageAccess::open(path.clone(), &present)
                 .map_err(|cause| KubeletError::Path { path, cause })?;

@@ -2,6 +2,7 @@
 
 use super::*;
 use async_trait::async_trait;
+use dev_testkit::NodeSample;
 use k8s_openapi::api::core::v1::{
     ClusterTrustBundleProjection, ConfigMap, PersistentVolume, PersistentVolumeClaim,
     PodCertificateProjection, Secret,
@@ -394,4 +395,26 @@ fn files_of_a_csi_driver_are_never_removed() {
     let data = volumes.pod_dir("u1").join(CSI_DIR).join("pv/mount/data");
     fs::create_dir_all(&data).unwrap();
     assert!(volumes.remove("u1").is_err() && data.exists());
+}
+
+#[tokio::test]
+async fn samples_of_volumes_keep_their_data_and_markers() {
+    let mut pod = pod(json!({ "emptyDir": {} }), json!({ "fsGroup": nix::unistd::getegid().as_raw() }));
+    pod.metadata.uid = Some(NodeSample::POD_UID.to_owned());
+    let claimed = "pvc-b83f5a17-92c4-4e6d-b0a8-5d1e3c7f2a46";
+    for sample in NodeSample::all() {
+        let volumes = VolumeManager::new(&sample.kubelet_dir());
+        assert!(volumes.local_path(claimed).unwrap().join("table").exists());
+        assert!(!volumes.delete_local_path(claimed).unwrap(), "the pod still uses the volume");
+
+        let file = volumes.pod_dir(NodeSample::POD_UID).join("volumes/kubernetes.io~empty-dir/v/table");
+        fs::set_permissions(file, std::os::unix::fs::PermissionsExt::from_mode(0o600)).unwrap();
+        let mounted =
+            volumes.set_up(&pod, &FakeCluster { greeting: "" }, Timestamp::UNIX_EPOCH).await.unwrap();
+        assert_eq!(
+            listing(&mounted.volume("v").unwrap().path),
+            ["table:600=cached"],
+            "fsGroup is applied once"
+        );
+    }
 }

@@ -1,3 +1,5 @@
+use dev_testkit::NodeSample;
+
 use super::*;
 
 const TOKEN: &str = "abcdef.0123456789abcdef";
@@ -167,5 +169,19 @@ fn a_pin_of_any_earlier_ca_names_the_same_cluster() {
         let ca_cert_hashes = vec![pki::public_key_hash(ca.cert_pem()).unwrap()];
         config.bootstrap = Some(BootstrapConfig { token: TOKEN.to_owned(), ca_file: None, ca_cert_hashes });
         assert_eq!(matches!(NodeCredentials::load(&config), Ok(Some(_))), expected);
+    }
+}
+
+#[test]
+fn samples_of_the_identity_are_loaded() {
+    for sample in NodeSample::all() {
+        // The configuration has the hash of a CA that a rotation has replaced.
+        let config = NodeConfig::read(&sample.data_dir().join(CONFIG_FILE)).unwrap();
+        let config = NodeConfig { data_dir: sample.data_dir(), ..config };
+        let credentials = NodeCredentials::load(&config).unwrap().unwrap();
+
+        let stored = |name: &str| std::fs::read_to_string(sample.data_dir().join(name)).unwrap();
+        assert_eq!(credentials.ca_pem, stored("pki/ca.crt"));
+        assert_eq!(join_pem(&credentials.client), stored("pki/client.pem"));
     }
 }

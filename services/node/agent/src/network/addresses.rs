@@ -75,6 +75,8 @@ fn from_data(data: &BTreeMap<String, String>) -> Option<ClusterAddresses> {
 
 #[cfg(test)]
 mod tests {
+    use dev_testkit::NodeSample;
+
     use super::*;
 
     #[test]
@@ -91,5 +93,23 @@ mod tests {
         let actual = format!("{} {} {}", addresses.api_service, addresses.dns_service, addresses.domain);
         assert_eq!(actual, "172.20.0.1 172.20.0.10 prod.internal");
         assert_eq!(addresses.ranges().map(|range| range.prefix()), [16, 14, 112, 54]);
+    }
+
+    #[tokio::test]
+    async fn samples_of_the_caches_replace_an_unreachable_api_server() {
+        base_net::tls::install_crypto_provider();
+        for sample in NodeSample::all() {
+            let config = NodeConfig::new("worker-1", sample.data_dir(), "https://127.0.0.1:1");
+            let connector = ApiConnector::insecure(config.server_target().unwrap()).unwrap();
+
+            let tasks = base_net::tasks::TaskGroup::new();
+            let custom =
+                settings::NetworkSettings::start(&config, &connector, &tasks).await.unwrap().custom();
+            sample
+                .assert_fields_kept(&config.data_dir.join(settings::CACHE_FILE), &serde_json::json!(custom));
+
+            let addresses = read(&config, &connector, IpAddr::from([192, 0, 2, 10])).await;
+            sample.assert_fields_kept(&config.data_dir.join(CACHE_FILE), &serde_json::json!(addresses));
+        }
     }
 }

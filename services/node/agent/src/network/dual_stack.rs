@@ -88,6 +88,8 @@ async fn has_two_families(api: &Api<WithoutConditions<ServiceCIDR>>) -> Option<b
 
 #[cfg(test)]
 mod tests {
+    use dev_testkit::NodeSample;
+
     use super::*;
 
     /// Each row is one start of the same node.
@@ -108,6 +110,13 @@ mod tests {
             })
             .await;
             assert_eq!((actual, began.elapsed()), (expected, waited), "{responses:?}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn samples_of_the_cache_mean_dual_stack() {
+        for sample in NodeSample::all() {
+            assert!(is_dual_stack(&sample.data_dir().join(CACHE_FILE), || std::future::ready(None)).await);
         }
     }
 }

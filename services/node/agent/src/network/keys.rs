@@ -60,6 +60,8 @@ pub fn publishing_patch(keys: &NodeKeys, published: &PeerNode) -> Option<Value> 
 
 #[cfg(test)]
 mod tests {
+    use dev_testkit::NodeSample;
+
     use super::*;
 
     #[test]
@@ -69,5 +71,14 @@ mod tests {
         let published = from_annotations(&serde_json::from_value(patch).unwrap());
         assert!(published.relay_key.is_some() && published.relay_key != published.wireguard_key);
         assert_eq!(publishing_patch(&keys, &published), None);
+    }
+
+    #[test]
+    fn samples_of_the_secret_give_the_same_public_keys() {
+        for sample in NodeSample::all() {
+            let keys = load_or_create(&NodeConfig::new("worker-1", sample.data_dir(), "https://127.0.0.1:1"));
+            assert_eq!(keys.relay_key(), decode("cGh0T/OWJspdrlPDOmNGpEdOqON9GGsBDAxp2hXsGSo="));
+            assert_eq!(keys.wireguard_key(), decode("TKmhOUtICllRoX2bKT9AnhqJCZvthQPx+4Lpj4fjZEs="));
+        }
     }
 }

@@ -131,6 +131,7 @@ impl UpdateState {
 #[cfg(test)]
 pub(super) mod tests {
     use aws_lc_rs::signature::{Ed25519KeyPair, KeyPair};
+    use dev_testkit::NodeSample;
     use serde_json::{Value, json};
 
     use super::*;
@@ -163,6 +164,20 @@ pub(super) mod tests {
             }
             let offer: AgentOffer = serde_json::from_value(offer).unwrap();
             assert_eq!(offer.is_upgrade("0.9.0", Some(pinned.as_str())).ok(), expected, "{case}");
+        }
+    }
+
+    #[test]
+    fn samples_of_the_state_and_the_pinned_key_keep_their_values() {
+        for sample in NodeSample::all() {
+            let dir = sample.data_dir().join(crate::update::UPDATE_DIR);
+            let state = UpdateState::load(&dir);
+            sample.assert_fields_kept(&dir.join(STATE_FILE), &json!(state));
+            assert_eq!(state.current.unwrap().path(&dir), dir.join("roadstead-0.2.3"));
+
+            let pinned = std::fs::read_to_string(dir.join(crate::update::KEY_FILE)).unwrap();
+            let offer: AgentOffer = serde_json::from_value(signed_offer(1, "0.3.0", "ab")).unwrap();
+            assert_eq!(offer.is_upgrade("0.2.3", Some(&pinned)), Ok(true));
         }
     }
 }

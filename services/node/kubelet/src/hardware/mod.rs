@@ -33,14 +33,19 @@ use crate::pod::PodExt;
 use crate::pods::PodManager;
 use crate::resources::cgroups::CgroupManager;
 
+/// The file in the kubelet's directory that holds the [`PodAssignments`].
+const CHECKPOINT_FILE: &str = "hardware.json";
+
+/// By pod UID and container name.
+type PodAssignments = BTreeMap<String, BTreeMap<String, ContainerAssignment>>;
+
 /// Tracks the exclusive resources of one node.
 pub struct HardwareManager {
     pub plugins: Arc<DevicePluginManager>,
     pub dra: Arc<DraManager>,
     pub huge_pages: Vec<HugePages>,
     machine: PinningMachine,
-    /// By pod UID and container name.
-    assignments: Checkpoint<BTreeMap<String, BTreeMap<String, ContainerAssignment>>>,
+    assignments: Checkpoint<PodAssignments>,
     /// Serializes allocation between pods.
     allocation_lock: Mutex<()>,
     /// The shared pool last applied to running containers. `None` unless they all have the same one.
@@ -67,7 +72,7 @@ impl HardwareManager {
         };
         Ok(HardwareManager {
             machine,
-            assignments: Checkpoint::open(config.root_dir.join("hardware.json"))?,
+            assignments: Checkpoint::open(config.root_dir.join(CHECKPOINT_FILE))?,
             dra: DraManager::open(&config.root_dir, &config.node_name, config.client.clone(), tasks)?,
             plugins: DevicePluginManager::start(&config.root_dir, tasks)?,
             huge_pages: huge_pages::offered(&config.capacity),
@@ -279,4 +284,20 @@ fn read_machine(config: &KubeletConfig, cgroups: &CgroupManager) -> Result<Pinni
         capacity.memory_bytes - allocatable.memory_bytes,
     )
     .map_err(anyhow::Error::msg)
+}
+
+#[cfg(test)]
+mod tests {
+    use dev_testkit::NodeSample;
+
+    use super::*;
+
+    #[test]
+    fn samples_of_the_checkpoint_keep_their_values() {
+        for sample in NodeSample::all() {
+            let file = sample.kubelet_dir().join(CHECKPOINT_FILE);
+            let assignments = Checkpoint::<PodAssignments>::open(file.clone()).unwrap();
+            sample.assert_fields_kept(&file, &serde_json::json!(*assignments.read()));
+        }
+    }
 }

@@ -12,6 +12,9 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
+/// The file in the kubelet's directory that holds the records.
+pub const RECORDS_FILE: &str = "image-pulls.json";
+
 /// Stored in place of a credential digest for a pull that needed no pod credentials.
 const NO_CREDENTIALS: &str = "anybody";
 
@@ -125,6 +128,8 @@ fn digest(credentials: Option<&AuthConfig>) -> String {
 
 #[cfg(test)]
 mod tests {
+    use dev_testkit::NodeSample;
+
     use super::*;
 
     #[test]
@@ -156,5 +161,27 @@ mod tests {
         let images = [pulled, Image { id: "b".into(), ..Image::default() }];
         let access = ImageAccess::open(file.path().to_owned(), &images).unwrap();
         assert_eq!(images.map(|image| access.allows(&image, &[])), [false, true]);
+    }
+
+    #[test]
+    fn samples_of_the_records_allow_the_same_credentials() {
+        let private = "sha256:715dc8493c36579a5b116995100f635e3572fdf8703e708ef1a08d943b36774e";
+        let public = "sha256:efa1f375d76194fa51a3556a97e641e61685f914d446979da50a551a4333ffd7";
+        let user =
+            AuthConfig { username: "user".into(), password: "password".into(), ..AuthConfig::default() };
+        let account = account_credentials("9a7b6c5d-1e2f-4a3b-8c4d-0f1e2d3c4b5a");
+        for sample in NodeSample::all() {
+            let access = ImageAccess::open(sample.kubelet_dir().join(RECORDS_FILE), &[]).unwrap();
+            for (id, name, credentials, expected) in [
+                (private, "registry.example.com/web:1.2", Some(&user), true),
+                (private, "registry.example.com/web:1.2", Some(&account), true),
+                (private, "registry.example.com/web:1.2", None, false),
+                (public, "registry.example.com/proxy:1.2", None, true),
+                ("of an unfinished pull", "registry.example.com/batch:1", None, false),
+            ] {
+                let image = Image { id: id.into(), repo_tags: vec![name.into()], ..Image::default() };
+                assert_eq!(access.allows(&image, credentials.cloned().as_slice()), expected, "{name}");
+            }
+        }
     }
 }

@@ -285,6 +285,8 @@ pub fn timestamp_from_nanos(ns: i64) -> Timestamp {
 
 #[cfg(test)]
 mod tests {
+    use dev_testkit::NodeSample;
+
     use super::*;
 
     #[tokio::test]
@@ -338,6 +340,31 @@ mod tests {
                 ..Default::default()
             };
             assert_eq!(was_interrupted(&status), interrupted, "{message}");
+        }
+    }
+
+    #[tokio::test]
+    async fn samples_of_labels_identify_the_same_container() {
+        for sample in NodeSample::all() {
+            let document = sample.document(&sample.root().join("container-labels.json"));
+            let status = ContainerStatus {
+                labels: serde_json::from_value(document["labels"].clone()).unwrap(),
+                annotations: serde_json::from_value(document["annotations"].clone()).unwrap(),
+                ..Default::default()
+            };
+            assert_eq!(status.labels[label::POD_UID], NodeSample::POD_UID);
+            assert_eq!(status.annotations[label::MESSAGE_PATH], "/dev/termination-log");
+            assert_eq!(status.annotations[label::MESSAGE_POLICY], "FallbackToLogsOnError");
+
+            let observed = observe_container("", status, sample.root()).await;
+            assert_eq!((observed.name.as_str(), observed.attempt, observed.run), ("main", 3, 1));
+
+            // Another hash would restart every container when the agent is updated.
+            let container = serde_json::json!({ "name": "main", "image": "registry.example.com/web:1.2" });
+            assert_eq!(
+                observed.spec_hash,
+                crate::pod::spec_hash(&serde_json::from_value(container).unwrap())
+            );
         }
     }
 }

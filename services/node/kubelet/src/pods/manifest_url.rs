@@ -11,6 +11,9 @@ use anyhow::{Result, ensure};
 use super::manifests::{self, URL_SOURCE};
 use crate::config::PodSettings;
 
+/// The file in the kubelet's directory that holds the last valid response.
+pub const DOWNLOAD_FILE: &str = "downloaded-static-pods.yaml";
+
 /// Upstream's default `httpCheckFrequency`, and its timeout and size limit for a response.
 const POLL_INTERVAL: Duration = Duration::from_secs(20);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);

@@ -181,6 +181,8 @@ fn quote_amounts(value: &mut Value, is_amount: bool) {
 
 #[cfg(test)]
 mod tests {
+    use dev_testkit::NodeSample;
+
     use super::*;
 
     const WEB: &str = "{kind: Pod, metadata: {name: web}, spec: {containers: [{name: a, resources: {limits: {cpu: 0.5}}}]}}";
@@ -237,5 +239,17 @@ mod tests {
         std::fs::remove_file(&path).unwrap();
         std::fs::write(&path, text).unwrap();
         assert_eq!((manifests.take_removed().len(), manifests.read().len()), (1, 1));
+    }
+
+    /// Another UID would restart every static pod when the agent is updated.
+    #[test]
+    fn samples_of_a_download_keep_their_uids() {
+        for sample in NodeSample::all() {
+            let root = sample.kubelet_dir();
+            let file = root.join(crate::pods::manifest_url::DOWNLOAD_FILE);
+            let pods = ManifestDirectory::new(&root.join("manifests"), Some(file), "worker-1").read();
+            let actual: Vec<_> = pods.iter().map(|pod| (pod.name(), pod.uid())).collect();
+            assert_eq!(actual, [("proxy-worker-1", "12b9a3bc80e629d9de3d059728e7e03a")]);
+        }
     }
 }

@@ -63,7 +63,7 @@ impl PodManager {
         let pods = PodManager { kubelet: kubelet.clone(), table: Arc::default(), relist: Arc::default() };
         let config = &kubelet.config;
         let download = config.pods.static_pod_url.clone().map(|url| {
-            let file = config.root_dir.join("downloaded-static-pods.yaml");
+            let file = config.root_dir.join(manifest_url::DOWNLOAD_FILE);
             kubelet.tasks.spawn(manifest_url::poll(url, config.pods.clone(), file.clone()));
             file
         });

@@ -61,6 +61,8 @@ fn first_id(pod_dir: &Path) -> Option<u32> {
 
 #[cfg(test)]
 mod tests {
+    use dev_testkit::NodeSample;
+
     use super::*;
 
     #[test]
@@ -94,5 +96,14 @@ mod tests {
         assert_eq!(find_free_range(&used, 5), None);
         used.remove(&HOST_IDS.start);
         assert_eq!(find_free_range(&used, 5), Some(HOST_IDS.start));
+    }
+
+    #[test]
+    fn samples_of_a_range_keep_their_ids() {
+        for sample in NodeSample::all() {
+            let pod_dir = sample.kubelet_dir().join("pods").join(NodeSample::POD_UID);
+            let expected = IdMapping { host_id: 7_077_888, container_id: 0, length: 65_536 };
+            assert_eq!(get_or_allocate(&pod_dir).unwrap().uids, [expected]);
+        }
     }
 }
