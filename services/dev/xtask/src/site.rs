@@ -74,8 +74,11 @@ fn copy_sources(root: &Path, book: &Path) -> Result<()> {
 
 /// Makes the links of `docs/SUMMARY.md` relative to the repository's root, and adds `terraform_pages`.
 fn table_of_contents(summary: &str, terraform_pages: &[String]) -> String {
+    // An entry with an empty link is the heading of a group.
+    let summary = summary.replace("](", "](docs/").replace("](docs/../", "](").replace("](docs/)", "]()");
+
     let mut contents = String::new();
-    for line in summary.replace("](", "](docs/").replace("](docs/../", "](").lines() {
+    for line in summary.lines() {
         writeln!(contents, "{line}").unwrap();
         if !line.contains(TERRAFORM_INDEX) {
             continue;
@@ -90,7 +93,11 @@ fn table_of_contents(summary: &str, terraform_pages: &[String]) -> String {
 
 /// Returns the targets of the inline links and images in `markdown`, without their fragments.
 fn link_targets(markdown: &str) -> impl Iterator<Item = &str> {
-    markdown.split("](").skip(1).filter_map(|rest| rest.split([')', '#']).next())
+    markdown
+        .split("](")
+        .skip(1)
+        .filter_map(|rest| rest.split([')', '#']).next())
+        .filter(|link| !link.is_empty())
 }
 
 /// Removes the YAML block at the start of a page of the Terraform registry.
@@ -122,7 +129,7 @@ mod tests {
     fn pages_are_copied_with_the_files_that_they_link_to() {
         let root = tempfile::tempdir().unwrap();
         for (file, text) in [
-            (SUMMARY, "- [Guide](guide.md)\n- [Terraform](../terraform/docs/index.md)\n"),
+            (SUMMARY, "- [Group]()\n  - [Guide](guide.md)\n- [Terraform](../terraform/docs/index.md)\n"),
             ("docs/book.toml", ""),
             ("docs/site.css", ""),
             ("docs/guide.md", "[Example](../examples/a.yaml#L1), [site](https://example.com)"),
@@ -138,6 +145,7 @@ mod tests {
         copy_sources(root.path(), book.path()).unwrap();
         let copied = |file| read(&book.path().join("src"), file).ok();
         assert_eq!(copied("examples/a.yaml").as_deref(), Some("a"));
+        assert!(copied("SUMMARY.md").unwrap().starts_with("- [Group]()\n  - [Guide](docs/guide.md)\n"));
         assert_eq!(copied("examples/unlinked.yaml"), None);
         assert_eq!(copied("terraform/docs/resources/cluster.md").as_deref(), Some("# Cluster"));
 
