@@ -75,6 +75,8 @@ fn an_old_data_directory_is_served() -> Result<()> {
 #[ignore = "slow; run `cargo xtask test --system`"]
 fn an_old_data_directory_of_the_newest_format_is_served() -> Result<()> {
     let fleet = start_old_fleet(NEWEST_FIXTURE)?;
+    // This operator has only an invitation, which a recovery from the bucket would void.
+    check_outputs(&fleet, &[("fleet operator list", "support")])?;
     fleet.with_diagnostics(check_newest_contents(&fleet))
 }
 
@@ -125,7 +127,6 @@ fn check_newest_contents(fleet: &TestFleet) -> Result<()> {
         fleet,
         &[
             ("member list --org acme", "guest"),
-            ("fleet operator list", "support"),
             ("fleet branding get", "Example-Cloud"),
             ("fleet safeguard list", "report-only"),
             ("fleet prices get --plan team", "0.25"),
@@ -254,10 +255,14 @@ fn write_missing_data_directory() -> Result<()> {
             // A rotation writes a checkpoint, and the next change is in the log after it.
             fleet.cli("fleet cluster rotate-key demo --org demo")?;
         }
+        // Reading the history flushes the backup, so the next change is in a segment of its log.
+        fleet.cli(&format!("history list --cluster {cluster} --org {organization}"))?;
         kubectl.ok(r#"patch configmap marker -p {"data":{"value":"second"}}"#)?;
     }
     fleet.cli("cluster fork single --name forked --org acme")?;
     kubectl(&fleet, "acme", "forked")?.wait_for_output(GET_MARKER, "second", TIMEOUT)?;
+    // A first backup needs the manager, which stops before the cells do.
+    fleet.cli("history list --cluster forked --org acme")?;
     fleet.roadstead(&[
         "cluster",
         "hibernate",
