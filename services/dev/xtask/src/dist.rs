@@ -284,8 +284,9 @@ mod tests {
 
         let helm = crate::target_dir().unwrap().join("tools/helm-4/bin/helm");
         let rendered = shell(&format!(
-            "{helm} show chart roadstead-{VERSION}.tgz && tar -xf roadstead-{VERSION}.tgz roadstead/values-production.yaml \
-             && {helm} template fleet roadstead-{VERSION}.tgz --values roadstead/values-production.yaml",
+            "{helm} show chart roadstead-{VERSION}.tgz && {helm} lint roadstead-{VERSION}.tgz --set image=roadstead:1 \
+             && tar -xOf roadstead-{VERSION}.tgz roadstead/values-production.yaml > values.yaml \
+             && {helm} template fleet roadstead-{VERSION}.tgz --values values.yaml",
             helm = helm.display()
         ));
         assert!(rendered.contains(&format!("\nversion: {VERSION}\n")), "update the version in Chart.yaml");
