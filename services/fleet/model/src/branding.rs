@@ -27,7 +27,7 @@ const LOGO_PREFIXES: [&str; 3] =
 #[serde(default)]
 pub struct Branding {
     /// The service's name in the console and in mail. The default is `Roadstead`.
-    #[schema(min_length = 1, max_length = 40)]
+    #[schema(value_type = Option<String>, min_length = 1, max_length = 40)]
     pub name: String,
     /// A PNG, JPEG or WebP image of at most 42 KiB, as a `data:` URL in base64.
     #[schema(

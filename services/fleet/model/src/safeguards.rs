@@ -116,14 +116,19 @@ impl SafeguardSettings {
 #[serde(default)]
 pub struct EnforcedSafeguards {
     /// Stops a copy of the fleet that uses the original's cells or backup store.
+    #[schema(value_type = Option<bool>)]
     pub fleet_owner: bool,
     /// Refuses a member that runs on an old or cloned disk.
+    #[schema(value_type = Option<bool>)]
     pub member_identity: bool,
     /// Sets aside a replica that differs from the others.
+    #[schema(value_type = Option<bool>)]
     pub replica_digest: bool,
     /// Stops a replica whose backup has a history that it lacks.
+    #[schema(value_type = Option<bool>)]
     pub backup_history: bool,
     /// Ignores a wrong clock, and delays deletions after an unconfirmed jump.
+    #[schema(value_type = Option<bool>)]
     pub clock: bool,
 }
 

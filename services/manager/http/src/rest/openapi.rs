@@ -144,6 +144,7 @@ const STRICT_SCHEMAS: &[&str] = &[
     "NodeSettings",
     "RegistryMirror",
     "BillingPlan",
+    "Branding",
     "ClusterOidcIssuer",
     "ControlPlaneSettings",
     "EnforcedSafeguards",

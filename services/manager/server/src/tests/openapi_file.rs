@@ -18,3 +18,18 @@ fn committed_document_matches_the_served_one() {
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../..").join(FILE);
     expectorate::assert_contents(file, &served);
 }
+
+#[test]
+fn the_schema_of_every_patch_forbids_unknown_fields() {
+    let document = serde_json::to_value(openapi::document()).unwrap();
+    let paths = document["paths"].as_object().unwrap();
+    let bodies = paths.values().map(|item| &item["patch"]["requestBody"]["content"]);
+    let references: Vec<&str> =
+        bodies.filter_map(|body| body["application/merge-patch+json"]["schema"]["$ref"].as_str()).collect();
+
+    assert!(!references.is_empty());
+    for reference in references {
+        let schema = document.pointer(reference.trim_start_matches('#')).unwrap();
+        assert_eq!(schema["additionalProperties"], false, "add {reference} to STRICT_SCHEMAS");
+    }
+}

@@ -249,7 +249,9 @@ fn details(described: &Value, schema: &Value, is_required: bool) -> String {
         (Some(min), Some(max)) => Some(format!("From {min} to {max}.")),
         _ => None,
     };
-    let has_default = !schema["default"].is_null() && !schema["default"].is_object();
+    let states_default =
+        described["description"].as_str().is_some_and(|text| text.contains("The default is"));
+    let has_default = !schema["default"].is_null() && !schema["default"].is_object() && !states_default;
     let sentences = [
         is_required.then(|| "**Required.**".to_owned()),
         described["description"].is_string().then(|| table_cell(&described["description"])),
