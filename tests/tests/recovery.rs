@@ -183,11 +183,17 @@ impl RecoveryLab {
         Ok(())
     }
 
+    /// Rehearses like a machine outside the fleet, which has no password of the database or the mail server.
     fn rehearse(&self) -> Result<String> {
         let data = self.fleet.data();
+        let mut config: Value = base_yaml::from_str(&fs::read_to_string(data.join("manager.yaml"))?)?;
+        config["database"] = json!({ "urlFile": "missing" });
+        config["mail"] = json!({ "from": "fleet@example.com", "urlFile": "missing" });
+        fs::write(data.join("outside.yaml"), base_yaml::to_string(&config)?)?;
+
         let data = data.display();
         self.run(&format!(
-            "fleet recover --rehearse --config {data}/manager.yaml --backup-key {data}/backup.key"
+            "fleet recover --rehearse --config {data}/outside.yaml --backup-key {data}/backup.key"
         ))
     }
 

@@ -569,6 +569,15 @@ impl ManagerFile {
         })
     }
 
+    /// Like [`ManagerFile::to_read_only_config`], for a command that needs only the fleet's bucket. It ignores the
+    /// database and the mail server, so that their passwords need not be copied to the machine.
+    ///
+    /// # Errors
+    /// Fails in the same cases.
+    pub fn into_bucket_config(self) -> Result<ManagerConfig> {
+        ManagerFile { database: DatabaseSection::default(), mail: None, ..self }.to_read_only_config()
+    }
+
     fn load_or_create_id(&self) -> Result<FleetMemberId> {
         let layout = self.layout();
         let file = layout.manager_id();

@@ -36,7 +36,7 @@ impl FleetBackup {
         let directory = directory.context("failed to create a temporary directory")?;
         let file = ManagerFile::load(&std::path::absolute(config_file)?)?;
         crate::recover::require_fleet_key(&file.key_file())?;
-        let config = file.to_read_only_config()?;
+        let config = file.into_bucket_config()?;
 
         let database = directory.path().join(DATABASE_FILE);
         let now = jiff::Timestamp::now();

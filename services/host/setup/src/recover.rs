@@ -89,10 +89,10 @@ async fn execute(args: RecoverArgs) -> Result<()> {
 
     let now = jiff::Timestamp::now();
     let recovered = if let Some(production) = &args.drill_from {
-        let production = ManagerFile::load(&absolute(production)?)?.to_read_only_config()?;
+        let production = ManagerFile::load(&absolute(production)?)?.into_bucket_config()?;
         manager_server::start_drill(&config, &production, args.fleet_id, now).await?
     } else if let Some(original) = &args.copy_from {
-        let original = ManagerFile::load(&absolute(original)?)?.to_read_only_config()?;
+        let original = ManagerFile::load(&absolute(original)?)?.into_bucket_config()?;
         manager_server::recover_into_new_store(&config, &original, options, now).await?
     } else {
         manager_server::recover_fleet(&config, options, now).await?
