@@ -92,6 +92,11 @@ fn follow_notes(host: &HostCluster, notes: &str, manager: SocketAddr, gateway: S
         .replace(" > shop.kubeconfig", &format!(" | sed s/127.0.0.1:6443/{gateway}/ > shop.kubeconfig"));
     script += "\nkubectl --kubeconfig shop.kubeconfig create configmap marker";
 
+    // A failed command must not leave an empty file that passes for a copy of the key.
+    let save_key = script.lines().find(|line| line.contains("> fleet.key")).context("no key is saved")?;
+    ensure!(run_script(host, &save_key.replace("-n fleet ", "-n mistyped ")).is_err());
+    ensure!(!host.path("home/fleet.key").exists());
+
     let output = run_script(host, &script)?;
     ensure!(output.contains("kube-system") && output.contains("marker created"), "{output}");
     ensure!(fs::read(host.path("home/fleet.key"))?.len() == 64);
