@@ -174,7 +174,7 @@ pub(super) async fn operator(connection: &ConnectionArgs, command: OperatorComma
             if !output_args.output.is_table() {
                 return print_one(output_args.output, &invited, &OPERATOR_COLUMNS);
             }
-            print_delivery(&email, invited.secret, "roadstead login URL --invitation-file FILE --name NAME")
+            print_delivery(&email, invited.secret, super::people::ACCEPT_INVITATION)
         }
         OperatorCommand::List(output_args) => {
             print_list(output_args.output, &client.operators().await?, &OPERATOR_COLUMNS)

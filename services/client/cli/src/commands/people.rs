@@ -111,12 +111,13 @@ pub async fn member(connection: &ConnectionArgs, command: MemberCommand) -> Resu
     }
 }
 
+/// The command with which a new user accepts an invitation.
+pub(super) const ACCEPT_INVITATION: &str = "roadstead login URL --invitation-file FILE --name NAME";
+
 /// Says where an invitation is, so that the inviter can pass it on if the fleet does not.
 fn describe_invitation(member: &fleet_model::Member) -> String {
     let delivery = match (&member.invitation, &member.invitation_folder) {
-        (Some(code), _) => {
-            format!("Send this code to them, for `roadstead login URL --invitation-file FILE`:\n{code}")
-        }
+        (Some(code), _) => format!("Send this code to them, for `{ACCEPT_INVITATION}`:\n{code}"),
         (None, Some(folder)) => {
             format!(
                 "This fleet sends no email. The invitation is in this folder on the manager's machine:\n{folder}"
