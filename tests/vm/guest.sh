@@ -199,6 +199,7 @@ first_boot() {
     printf 'api: {url: "https://10.0.2.15:8443"}\nclusters: {gatewayAddresses: ["10.0.2.15:443"]}\n' \
         >/etc/roadstead/manager.yaml
     roadstead fleet init --install
+    expect 'was already running' roadstead fleet init --install
     for role in cell gateway; do
         sh -c "$(roadstead fleet token create --role $role --zone a)"
     done

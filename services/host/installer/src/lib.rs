@@ -183,11 +183,15 @@ impl SystemdService {
         let unit = &self.unit;
         // The data directory itself may be a link.
         change_owner(&format!("{}:", self.user), &self.data_dir.join("."))?;
+        let was_running = run(Command::new("systemctl").args(["is-active", unit])).is_ok();
         run(Command::new("systemctl").args(["enable", "--now", unit])).with_context(|| {
             format!(
                 "failed to start {unit}; see `journalctl -u {unit}`, and then run `systemctl restart {unit}`"
             )
         })?;
+        if was_running {
+            return Ok(format!("{unit} was already running; `systemctl restart {unit}` applies a change"));
+        }
         Ok(format!("{unit} is running, and starts at boot; `journalctl -u {unit}` shows its log"))
     }
 }
