@@ -73,12 +73,21 @@ impl LaterChanges {
 
 /// Waits until everything that happened so far is in the bucket.
 fn wait_for_backups(fleet: &ProductionFleet) -> Result<()> {
-    // Cells upload changes every few seconds.
+    // Cells poll for changes, so their lag does not include one at once.
     std::thread::sleep(std::time::Duration::from_secs(6));
+
+    // Clusters keep writing, and each flushes at its own time, so the lags may never be small all at once.
+    let started = Instant::now();
     eventually(|| {
+        let waited = started.elapsed().as_secs();
         let status = fleet.json("fleet status")?;
-        let mut cells = status["cells"].as_array().into_iter().flatten();
-        ensure!(cells.all(|cell| cell["stats"]["backup_lag_seconds"].as_u64() < Some(6)), "{status}");
+        for cell in status["cells"].as_array().context("the status has no cells")? {
+            let lag = cell["stats"]["backup_lag_seconds"].as_u64();
+            ensure!(
+                lag.is_some_and(|lag| lag <= waited),
+                "a change is not backed up after {waited} s: {cell}"
+            );
+        }
         Ok(())
     })
 }
