@@ -2,6 +2,10 @@
 //!
 //! Each allocation ends with the tag of the account that was current when it was made. Freeing it credits that
 //! account, whichever thread or task does so. Nothing here may allocate or panic.
+//!
+//! The optimizer assumes that a block from the global allocator has only the requested size. If it sees a caller read
+//! the tag beyond that size, it deletes the whole branch that frees the block. The allocator's methods must therefore
+//! never be inlined.
 
 use std::alloc::{GlobalAlloc, Layout};
 use std::cell::Cell;
@@ -123,6 +127,8 @@ unsafe fn charge(block: *mut u8, tagged: Layout, tag: Tag) -> *mut u8 {
 /// `block` is a live allocation that [`AccountingAllocator`] made for `layout`.
 #[inline]
 unsafe fn inspect(block: *mut u8, layout: Layout) -> (Tag, Layout) {
+    // Even without inlining, the optimizer may move a read into the caller.
+    let block = std::hint::black_box(block);
     // SAFETY: `with_tag` accepted this layout when the block was allocated, and `charge` wrote the tag.
     unsafe {
         let tagged = Layout::from_size_align_unchecked(layout.size() + size_of::<Tag>(), layout.align());
@@ -139,21 +145,21 @@ pub struct AccountingAllocator<A>(pub A);
 // SAFETY: every block comes from the inner allocator, with the requested alignment and at least the requested size,
 // and is returned to it with the same layout.
 unsafe impl<A: GlobalAlloc> GlobalAlloc for AccountingAllocator<A> {
-    #[inline]
+    #[inline(never)]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         let Some(tagged) = with_tag(layout.size(), layout.align()) else { return std::ptr::null_mut() };
         // SAFETY: `tagged` is not empty, and the block is allocated with it.
         unsafe { charge(self.0.alloc(tagged), tagged, CURRENT_TAG.get()) }
     }
 
-    #[inline]
+    #[inline(never)]
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
         let Some(tagged) = with_tag(layout.size(), layout.align()) else { return std::ptr::null_mut() };
         // SAFETY: `tagged` is not empty, and the block is allocated with it.
         unsafe { charge(self.0.alloc_zeroed(tagged), tagged, CURRENT_TAG.get()) }
     }
 
-    #[inline]
+    #[inline(never)]
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
         // SAFETY: the caller guarantees that this allocator made the block for `layout`.
         unsafe {
@@ -163,7 +169,7 @@ unsafe impl<A: GlobalAlloc> GlobalAlloc for AccountingAllocator<A> {
         }
     }
 
-    #[inline]
+    #[inline(never)]
     unsafe fn realloc(&self, block: *mut u8, layout: Layout, new_size: usize) -> *mut u8 {
         let Some(new_tagged) = with_tag(new_size, layout.align()) else { return std::ptr::null_mut() };
         // SAFETY: the caller guarantees that this allocator made the block for `layout`.
