@@ -26,6 +26,9 @@ pub const CONSOLE_FILE: &str = "console.log";
 const SMBIOS: &str =
     "type=1,uuid=ec2e1916-0000-4000-8000-000000000001,serial=ec2e1916-0000-4000-8000-000000000001";
 
+/// With memory above the first 4 GiB of addresses, SeaBIOS 1.16.3 cannot boot from an NVMe disk.
+const MEMORY: &str = "3G";
+
 const MONITOR_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A running guest. Dropping it cuts its power.
@@ -170,7 +173,7 @@ fn start_qemu(directory: &Path, address: &str) -> Result<Child> {
     let network = format!("net=10.0.0.0/16,host={HOST_ADDRESS},dns=10.0.0.2,dhcpstart={address},ipv6=off");
     let mut qemu = dev_testkit::command_with_death_signal("qemu-system-x86_64", Signal::SIGKILL);
     // Emulated vector and AES instructions are slower than plain ones, so the CPU has none.
-    qemu.args(["-accel", &accelerator, "-cpu", "qemu64,+rdrand", "-m", "4G", "-smbios", SMBIOS])
+    qemu.args(["-accel", &accelerator, "-cpu", "qemu64,+rdrand", "-m", MEMORY, "-smbios", SMBIOS])
         // Like a cloud's machines, the guest has a screen, which GRUB uses.
         .args(["-nodefaults", "-vga", "std", "-display", "none", "-qmp", "unix:monitor,server=on,wait=off"])
         .args([
