@@ -17,6 +17,10 @@ use crate::{
     terraform, workspace,
 };
 
+/// The tests that also run with the packaged binary. It lacks the fault injection of `containment`, and has a test of
+/// its own in `production`.
+const REPEATED_WITH_PACKAGE: &str = "package(end-to-end) and not test(/^(containment|production)::/)";
+
 #[derive(Debug, clap::Args)]
 pub struct TestOptions {
     /// Run only the tests of crates that differ from a commit, and of the crates that depend on them. The end-to-end
@@ -33,7 +37,7 @@ pub struct TestOptions {
     /// Also run the long random searches, the Java client, and the slow variants of other tests
     #[arg(long)]
     long: bool,
-    /// Also build the release files, and run the whole-fleet test with the packaged binary
+    /// Also build the release files, and run the end-to-end tests again with the packaged binary
     #[arg(long)]
     dist: bool,
     /// Also build the release files, and test the Debian package and the machine image in QEMU. Needs Debian's archive
@@ -102,7 +106,7 @@ pub fn run_tests(options: &TestOptions) -> Result<()> {
         }
     }
     let filterset = format!("({changed_filterset}) and ({})", selection.filterset);
-    stages.run("tests", || run_nextest(tier, &filterset, &node));
+    stages.run("tests", || run_nextest(tier, &filterset, &node, &target.join("debug/roadstead")));
     if options.openstack {
         stages.run("OpenStack test", crate::openstack::test);
     }
@@ -110,7 +114,7 @@ pub fn run_tests(options: &TestOptions) -> Result<()> {
         stages.run("Ceph test", crate::ceph::test);
     }
     if options.dist || options.vm {
-        stages.run("release files", || test_release_files(options.dist, options.vm));
+        stages.run("release files", || test_release_files(options, &filterset, &node));
     }
 
     // The counts would be wrong with these flags, which remove or add tests.
@@ -143,13 +147,13 @@ fn targets(tier: TestTier) -> Vec<&'static str> {
     ["--workspace", "--tests"].into_iter().chain(exclusions).collect()
 }
 
-fn run_nextest(tier: TestTier, filterset: &str, node: &console::Node) -> Result<()> {
+fn run_nextest(tier: TestTier, filterset: &str, node: &console::Node, binary: &Path) -> Result<()> {
     let target = target_dir()?;
     let mut tests = cargo();
     tests
         .args(["nextest", "run", "--no-fail-fast", "--run-ignored", "all", "--filterset", filterset])
         .args(targets(tier))
-        .env("ROADSTEAD_BINARY", target.join("debug/roadstead"))
+        .env("ROADSTEAD_BINARY", binary)
         // A backtrace of each returned error would bury its message. Panics still follow `RUST_BACKTRACE`.
         .env("RUST_LIB_BACKTRACE", "0")
         // kubectl, Helm and Terraform run for a moment each, and spend a tenth of it on collecting garbage.
@@ -259,31 +263,40 @@ pub fn install_tools(tier: TestTier, node: &console::Node) -> Result<()> {
     Ok(())
 }
 
-/// Builds the files as a release does, and runs the whole-fleet test with the packaged binary, the VM test, or both.
-fn test_release_files(whole_fleet: bool, vm: bool) -> Result<()> {
+/// Builds the files as a release does, and runs the tests of `--dist`, those of `--vm`, or both. `filterset` has the
+/// tests that have run with the debug build.
+fn test_release_files(options: &TestOptions, filterset: &str, node: &console::Node) -> Result<()> {
     dist::build(&root()?, &target_dir()?, true)?;
 
     let mut stages = FailedStages::default();
-    if whole_fleet {
-        stages.run("whole-fleet test", test_packaged_binary);
+    if options.dist {
+        let binary = unpack_binary()?;
+        // Some faults appear only with full optimization.
+        let repeated = format!("({filterset}) and ({REPEATED_WITH_PACKAGE})");
+        stages.run("tests of the packaged binary", || run_nextest(options.tier(), &repeated, node, &binary));
+        stages.run("whole-fleet test", || test_whole_fleet(&binary));
     }
-    if vm {
+    if options.vm {
         stages.run("VM test", || test_in_vm(None));
         stages.run("boot test", crate::image::test_boot);
     }
     stages.into_result()
 }
 
-fn test_packaged_binary() -> Result<()> {
+/// Unpacks the Debian package, and returns the path of its `roadstead`.
+fn unpack_binary() -> Result<PathBuf> {
     let target = target_dir()?;
     let package = dist::debian_package_path(&dist::output_dir(&target));
     let unpacked = target.join("release-test");
     run(Command::new("dpkg-deb").arg("--extract").arg(&package).arg(&unpacked))?;
+    Ok(unpacked.join("usr/bin/roadstead"))
+}
 
+fn test_whole_fleet(binary: &Path) -> Result<()> {
     let mut tests = cargo();
     tests.args(["nextest", "run", "--run-ignored", "all"]).args(targets(TestTier::System));
     tests.args(["--filterset", "package(end-to-end) and test(/^production::packaged_fleet_/)"]);
-    run(tests.env("ROADSTEAD_EXACT_LIMITS", "1").env("ROADSTEAD_BINARY", unpacked.join("usr/bin/roadstead")))
+    run(tests.env("ROADSTEAD_EXACT_LIMITS", "1").env("ROADSTEAD_BINARY", binary))
 }
 
 /// Runs the VM test on `package`, or else on that of the last `cargo xtask dist`. Builds only the end-to-end tests.
