@@ -286,10 +286,15 @@ fn test_release_files(options: &TestOptions, filterset: &str, node: &console::No
 /// Unpacks the Debian package, and returns the path of its `roadstead`.
 fn unpack_binary() -> Result<PathBuf> {
     let target = target_dir()?;
-    let package = dist::debian_package_path(&dist::output_dir(&target));
+    let files = dist::output_dir(&target);
     let unpacked = target.join("release-test");
-    run(Command::new("dpkg-deb").arg("--extract").arg(&package).arg(&unpacked))?;
-    Ok(unpacked.join("usr/bin/roadstead"))
+    run(Command::new("dpkg-deb").arg("--extract").arg(dist::debian_package_path(&files)).arg(&unpacked))?;
+
+    // The package lacks this program, and its tests expect it beside `roadstead`.
+    let programs = unpacked.join("usr/bin");
+    std::fs::copy(files.join("roadstead-envtest"), programs.join("roadstead-envtest"))
+        .context("failed to copy roadstead-envtest")?;
+    Ok(programs.join("roadstead"))
 }
 
 fn test_whole_fleet(binary: &Path) -> Result<()> {
