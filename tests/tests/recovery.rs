@@ -159,12 +159,24 @@ impl RecoveryLab {
             Ok(status == 503 && body.to_string().contains("data is damaged"))
         })
         .await?;
+        // The cell may serve before the manager has connected to it again.
+        WAIT.until_true("the cell to be reachable", async || {
+            Ok(self
+                .fleet
+                .client()?
+                .cells()
+                .await?
+                .iter()
+                .any(|listed| listed.id == cell.id && listed.reachable))
+        })
+        .await?;
 
         // Without a backup, nothing is set aside.
         let backup = self.fleet.data().join("backups").join(id);
         let kept_files = store.join("damaged").join(id);
         fs::rename(&backup, self.fleet.data().join("away"))?;
-        ensure!(self.run("fleet cluster rebuild hurt --org acme").is_err() && !kept_files.exists());
+        let refusal = self.run("fleet cluster rebuild hurt --org acme").err().context("no refusal")?;
+        ensure!(format!("{refusal:#}").contains("backup") && !kept_files.exists(), "{refusal:#}");
         fs::rename(self.fleet.data().join("away"), &backup)?;
 
         self.run("fleet cluster rebuild hurt --org acme")?;
