@@ -58,6 +58,21 @@ fn a_manager_follows_the_name_to_a_promoted_standby() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL; run `cargo xtask test --system`"]
+fn a_manager_follows_a_new_ca_without_a_restart() -> Result<()> {
+    with_site(|site| {
+        start_primary(site)?;
+        site.start_fleet(
+            json!({"database": database(site, "db.internal"), "backup": site.backup_directory()?}),
+        )?;
+
+        write_certificates(site)?;
+        postgres(site, "pg_ctl -D primary -l primary.log restart")?;
+        eventually(|| site.cli("fleet org create after")).map(drop)
+    })
+}
+
+#[test]
 #[ignore = "needs PgBouncer; run `cargo xtask test --system`"]
 fn pgbouncer_works_in_session_mode_and_its_transaction_mode_is_explained() -> Result<()> {
     with_site(|site| {
@@ -122,6 +137,15 @@ fn database(site: &Site, host: &str) -> Value {
 
 /// Starts a server that is named `db.internal` and accepts only TLS.
 fn start_primary(site: &Site) -> Result<()> {
+    postgres(site, "initdb -D primary --auth trust --no-sync --locale C.UTF-8")?;
+    write_certificates(site)?;
+    site.write("primary/pg_hba.conf", "hostssl all,replication all 127.0.0.0/8 trust\n")?;
+    site.set_hosts(&format!("{PRIMARY} db.internal"))?;
+    start_server(site, "primary", PRIMARY)
+}
+
+/// Writes a new CA for the managers, and a certificate from it for the primary.
+fn write_certificates(site: &Site) -> Result<()> {
     let ca = Ca::generate("database")?;
     let dns_names = vec!["db.internal".to_owned()];
     let certificate = ca.issue(&CertificateProfile {
@@ -132,14 +156,10 @@ fn start_primary(site: &Site) -> Result<()> {
         ..Default::default()
     })?;
 
-    postgres(site, "initdb -D primary --auth trust --no-sync --locale C.UTF-8")?;
     site.write("ca.pem", ca.cert_pem())?;
     site.write("primary/server.crt", &certificate.cert_pem)?;
     site.write("primary/server.key", &certificate.key_pem)?;
-    site.write("primary/pg_hba.conf", "hostssl all,replication all 127.0.0.0/8 trust\n")?;
-    site.run("chown postgres primary/server.*; chmod 600 primary/server.key")?;
-    site.set_hosts(&format!("{PRIMARY} db.internal"))?;
-    start_server(site, "primary", PRIMARY)
+    site.run("chown postgres primary/server.*; chmod 600 primary/server.key").map(drop)
 }
 
 fn start_server(site: &Site, name: &str, ip: &str) -> Result<()> {

@@ -89,8 +89,9 @@ impl PostgresPool {
     /// replaced the connections. New ones resolve the server's name again.
     pub(crate) async fn listen(&self, channel: &str, hint: &Notify) -> Result<(), DbError> {
         let pool = self.current();
+        reload_tls_files(&pool);
         let outcome = match PgListener::connect_with(&pool).await {
-            Ok(listener) => receive_and_probe(listener, channel, hint).await,
+            Ok(listener) => receive_and_probe(&pool, listener, channel, hint).await,
             // Newer connections may work. Only a full pool can consist of lost ones.
             Err(error) if pool.size() <= MAX_CONNECTIONS => return Err(error.into()),
             Err(error) => Err(error.into()),
@@ -110,7 +111,20 @@ pub(crate) async fn close(pool: PgPool) {
     let _ = timeout(PROBE_TIMEOUT, pool.close()).await;
 }
 
-async fn receive_and_probe(mut listener: PgListener, channel: &str, hint: &Notify) -> Result<(), DbError> {
+/// Makes the next connection read the CA and the client's certificate again, so that they can change without a restart.
+fn reload_tls_files(pool: &PgPool) {
+    // sqlx keeps what it has read until a TLS option is set.
+    let options = PgConnectOptions::clone(&pool.connect_options());
+    let mode = options.get_ssl_mode();
+    pool.set_connect_options(options.ssl_mode(mode));
+}
+
+async fn receive_and_probe(
+    pool: &PgPool,
+    mut listener: PgListener,
+    channel: &str,
+    hint: &Notify,
+) -> Result<(), DbError> {
     listener.eager_reconnect(false);
     timeout(PROBE_TIMEOUT, listener.listen(channel)).await.map_err(|_| no_response(PROBE_TIMEOUT))??;
     hint.notify_one();
@@ -122,5 +136,6 @@ async fn receive_and_probe(mut listener: PgListener, channel: &str, hint: &Notif
             hint.notify_one();
         }
         probe(&mut listener).await?;
+        reload_tls_files(pool);
     }
 }
