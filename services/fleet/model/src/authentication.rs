@@ -191,7 +191,18 @@ pub fn validate_sources(sources: &[String]) -> Vec<FieldProblem> {
 }
 
 fn parse_source(text: &str) -> Option<IpNet> {
-    text.parse().ok().or_else(|| text.parse::<IpAddr>().ok().map(IpNet::from))
+    let address = || text.parse::<IpAddr>().ok().map(IpNet::from);
+    text.parse().ok().or_else(address).or_else(|| parse_padded_source(text))
+}
+
+/// Parses an IPv4 CIDR with leading zeros, such as `192.000.002.000/24`. 0.1.0 has stored these, and read them as
+/// decimal.
+fn parse_padded_source(text: &str) -> Option<IpNet> {
+    let (address, prefix) = text.split_once('/')?;
+    let is_octet = |digits: &str| digits.len() <= 3 && digits.bytes().all(|digit| digit.is_ascii_digit());
+    let octets = address.split('.').map(|digits| digits.parse::<u8>().ok().filter(|_| is_octet(digits)));
+    let octets: [u8; 4] = octets.collect::<Option<Vec<_>>>()?.try_into().ok()?;
+    format!("{}/{prefix}", IpAddr::from(octets)).parse().ok()
 }
 
 /// The parsed setting `allowed_sources`. The default allows every address.
@@ -228,6 +239,9 @@ mod tests {
             ("192.0.2.9", true, "192.0.2.9", true),
             ("2001:db8::/32", true, "2001:db8::1", true),
             ("0.0.0.0/0", true, "2001:db8::1", false),
+            ("192.000.010.000/24", true, "192.0.10.9", true),
+            ("192.000.010.000/24", true, "192.0.8.9", false),
+            ("192.0.+2.0/24", false, "192.0.2.9", false),
             ("192.0.2.9/24", false, "192.0.3.9", false),
             ("192.0.2.0/33", false, "192.0.2.9", false),
         ] {
