@@ -113,7 +113,7 @@ impl From<IpAddr> for Subnet {
 impl FromStr for Subnet {
     type Err = ParseSubnetError;
     fn from_str(input: &str) -> Result<Subnet, ParseSubnetError> {
-        // The parser of `IpNet` accepts octets with leading zeros, which other programs read as octal.
+        // Octets with leading zeros must be rejected, because other programs read them as octal.
         let parsed = input.split_once('/').and_then(|(address, prefix)| {
             let prefix = (!prefix.starts_with('+')).then(|| prefix.parse().ok()).flatten()?;
             Subnet::new(address.parse().ok()?, prefix)

@@ -15,8 +15,8 @@ use ipnet::IpNet;
 )]
 pub struct NetworkError(pub String);
 
-/// Parses a network such as `10.0.0.0/8`, or a single address. Unlike the parser of [`IpNet`], it rejects octets with
-/// leading zeros, which other programs read as octal.
+/// Parses a network such as `10.0.0.0/8`, or a single address. It rejects octets with leading zeros,
+/// which other programs read as octal.
 pub(crate) fn parse_network(text: &str) -> Result<IpNet, NetworkError> {
     let parse = || match text.split_once('/') {
         Some((address, bits)) => IpNet::new(address.parse().ok()?, bits.parse().ok()?).ok(),
