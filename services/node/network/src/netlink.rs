@@ -21,6 +21,9 @@ use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteFlags, R
 
 use crate::{CommandError, Subnet};
 
+/// Each pod that starts or stops can interrupt a dump, which takes a few milliseconds.
+const MAX_DUMP_ATTEMPTS: usize = 100;
+
 /// A network interface with its addresses.
 #[derive(Debug, Default)]
 pub struct NetworkLink {
@@ -115,20 +118,27 @@ pub fn format_mac(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().join(":")
 }
 
-/// Sends one dump request on a new socket and collects the responses.
-async fn dump<T, S>(request: impl FnOnce(&Handle) -> S) -> Result<Vec<T>, CommandError>
+/// Sends a dump request on a new socket and collects the responses. Repeats it if the list has changed meanwhile.
+async fn dump<T, S>(request: impl Fn(&Handle) -> S) -> Result<Vec<T>, CommandError>
 where
     S: Stream<Item = Result<T, rtnetlink::Error>>,
 {
-    let (connection, handle, _notifications) = rtnetlink::new_connection().map_err(CommandError::Netlink)?;
-    let responses = request(&handle).try_collect::<Vec<T>>();
-    let result = tokio::select! {
-        // The connection is polled first: its end also ends the responses, which would look like success.
-        biased;
-        end = connection => Err(end.map_or_else(io::Error::other, |()| io::ErrorKind::UnexpectedEof.into())),
-        responses = responses => responses.map_err(io::Error::other),
-    };
-    result.map_err(CommandError::Netlink)
+    for _ in 0..MAX_DUMP_ATTEMPTS {
+        let (connection, handle, _notifications) =
+            rtnetlink::new_connection().map_err(CommandError::Netlink)?;
+        let responses = request(&handle).try_collect::<Vec<T>>();
+        let result = tokio::select! {
+            // The connection is polled first: its end also ends the responses, which would look like success.
+            biased;
+            end = connection => Err(end.map_or_else(io::Error::other, |()| io::ErrorKind::UnexpectedEof.into())),
+            responses = responses => match responses {
+                Err(rtnetlink::Error::IncompleteDump) => continue,
+                responses => responses.map_err(io::Error::other),
+            },
+        };
+        return result.map_err(CommandError::Netlink);
+    }
+    Err(CommandError::Netlink(io::Error::other(rtnetlink::Error::IncompleteDump)))
 }
 
 fn parse_link(message: &LinkMessage) -> NetworkLink {

@@ -88,3 +88,19 @@ fn runs_that_start_together_get_different_subnets() {
     assert_eq!(subnets, ["172.31.240.0/24", "172.31.241.0/24"]);
     assert!(results.iter().any(|result| matches!(result, Err(HostError::NoRange { .. }))), "{results:?}");
 }
+
+#[test]
+#[ignore = "needs root; run `cargo xtask test --system`"]
+fn links_are_listed_while_other_links_change() {
+    let host = NetnsHost::create();
+    // The kernel sends this many links in several parts, and reports a change between two of them.
+    host.sh("for n in $(seq 50); do echo link add a$n type veth peer b$n; done | ip -batch -");
+
+    std::thread::scope(|scope| {
+        let changes = scope.spawn(|| host.sh("for n in $(seq 40); do ip link add c$n type bridge; done"));
+        while !changes.is_finished() {
+            let links = host.block_on(node_network::netlink::links()).unwrap();
+            assert_eq!(links.iter().filter(|link| link.name.starts_with(['a', 'b'])).count(), 100);
+        }
+    });
+}
