@@ -61,3 +61,7 @@ pub trait PeerCells: Send + Sync {
     /// for one that is down.
     fn flush_audit(&self, cell: CellId, cluster: ClusterId) -> BoxFuture<'_, ()>;
 }
+
+pub(crate) fn is_leader(hosted: &dyn OpenCluster) -> bool {
+    hosted.group().leader_term().is_some()
+}

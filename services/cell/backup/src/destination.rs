@@ -7,18 +7,24 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base_ids::ClusterId;
+use base_net::tasks::TaskGroup;
 use fleet_member::FleetLink;
 use fleet_model::fleet::{BackupSettings, DEFAULT_MAX_BACKUP_BYTES, FleetSecrets};
-use store_backup::{BackupKeySource, BackupStore, Bucket, DirectoryStore, ObjectStore, RetentionPolicy};
+use fleet_model::shard::ShardName;
+use store_backup::{
+    BackupError, BackupKeySource, BackupStore, Bucket, DirectoryStore, ObjectStore, RetentionPolicy,
+};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
+use crate::config::RESERVE_BYTES;
 use crate::jobs::PacedStore;
 use crate::relay::RelayedStore;
 use crate::secrets::SecretsFile;
-use crate::{BackupConfig, BackupService, RESERVE_BYTES};
+use crate::{BackupConfig, BackupService, RestoreError};
 
 /// Delay before another attempt to use or save the secrets. The key service or the disk may have recovered.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
@@ -105,6 +111,62 @@ impl Destination {
             Backend::Bucket(bucket) => Arc::new(bucket.store(cancel)),
             Backend::Relay(relay) => Arc::new(relay.with_cancel(cancel)),
         }
+    }
+}
+
+impl BackupService {
+    /// Starts to apply the fleet's settings. Call it before any cluster opens.
+    pub fn follow_settings(self: &Arc<Self>, tasks: &TaskGroup) {
+        if let Some((link, secrets)) = self.fleet.clone() {
+            tasks.spawn(follow(self.clone(), link, secrets));
+        }
+    }
+
+    pub(crate) fn is_enabled(&self) -> bool {
+        !matches!(*self.destination.read(), DestinationState::Disabled)
+    }
+
+    pub(crate) fn destination(&self) -> Result<Arc<Destination>, RestoreError> {
+        match self.destination.read().clone() {
+            DestinationState::Ready(destination) => Ok(destination),
+            DestinationState::Disabled => Err(RestoreError::Disabled),
+            DestinationState::Starting => {
+                Err(BackupError::Unreachable(io::Error::other("the cell is starting")).into())
+            }
+            DestinationState::Unavailable(reason) => {
+                Err(BackupError::Unreachable(io::Error::other(reason)).into())
+            }
+        }
+    }
+
+    /// Like [`BackupService::destination`], but fails for a cluster whose backup is in another shard.
+    pub(crate) fn destination_for(
+        &self,
+        cluster: Option<ClusterId>,
+    ) -> Result<Arc<Destination>, RestoreError> {
+        let destination = self.destination()?;
+        match cluster.is_some_and(|id| self.is_in_other_shard(id)) {
+            true => Err(RestoreError::Moving),
+            false => Ok(destination),
+        }
+    }
+
+    pub(crate) fn is_in_other_shard(&self, id: ClusterId) -> bool {
+        self.in_other_shard.lock().contains(&id)
+    }
+
+    /// Records which shard has the cluster's backup, according to its assignment. Call it before the cluster opens.
+    pub fn set_backup_shard(&self, id: ClusterId, shard: &ShardName) {
+        let mut in_other_shard = self.in_other_shard.lock();
+        if *shard == self.shard || id.is_canary() {
+            in_other_shard.remove(&id);
+        } else {
+            in_other_shard.insert(id);
+        }
+    }
+
+    pub(crate) fn destination_id(&self) -> Option<DestinationId> {
+        self.destination().ok().map(|destination| destination.id)
     }
 }
 

@@ -25,9 +25,12 @@ use store_mvcc::{
 use store_raft::RaftGroup;
 use tokio::time::{Instant, timeout};
 
+use crate::cluster::is_leader;
 use crate::destination::DestinationState;
+use crate::flush::MAX_FLUSH_ATTEMPTS;
 use crate::recover::revision_of_time;
-use crate::{BackupService, MAX_FLUSH_ATTEMPTS, OpenCluster, POLL_INTERVAL, RestoreError, is_leader};
+use crate::timer::POLL_INTERVAL;
+use crate::{BackupService, OpenCluster, RestoreError};
 
 /// Time that an opening replica waits for the backup store. It includes two managers that do not respond to a request for
 /// the backup key.

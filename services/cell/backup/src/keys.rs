@@ -21,15 +21,17 @@ use bytes::Bytes;
 use fleet_member::FleetLink;
 use fleet_rpc::backup_keys_client::BackupKeysClient;
 use fleet_rpc::{ConvertBackupKeyRequest, ConvertBackupKeyResponse};
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use store_backup::{BackupKey, BackupKeySource, BackupStore};
+use store_backup::{BackupError, BackupKey, BackupKeySource, BackupStore};
 use store_raft::{KeyProvider, UnwrappedKey};
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 use tonic::{Code, Status};
 
-use crate::BackupService;
+use crate::timer::POLL_INTERVAL;
+use crate::{BackupService, RestoreError};
 
 /// The directory with one saved key for each cluster.
 pub const SAVED_KEYS_DIR: &str = "backup-keys";
@@ -361,5 +363,74 @@ pub(crate) async fn fetch_keys(backups: Arc<BackupService>, keys: Arc<ManagerKey
                 keys.schedule_fetch(id, fetch.retry());
             }
         }
+    }
+}
+
+impl BackupService {
+    /// Moves what protects the backups on this cell to the newest key-encryption key: it rewraps the saved
+    /// secrets of the fleet, or reloads the cell's own backup key. A cell without clusters must do this too,
+    /// for clusters assigned to it later.
+    pub fn refresh_keys(&self) -> BoxFuture<'_, Result<(), RestoreError>> {
+        Box::pin(async move {
+            let Some((_, secrets)) = self.fleet.clone() else {
+                return self.run_blocking(&self.flushes, None, BackupStore::refresh_keys).await;
+            };
+            #[expect(clippy::disallowed_methods, reason = "the secrets belong to the fleet")]
+            let rewrapped = tokio::task::spawn_blocking(move || secrets.rewrap()).await;
+            Ok(rewrapped.map_err(|_| RestoreError::Interrupted)?.map_err(BackupError::KeyService)?)
+        })
+    }
+
+    /// Records that the cell has stored a new assignment of the cluster, and so should have its current backup key.
+    pub fn expect_key(&self, id: ClusterId) {
+        if let Some(keys) = self.manager_keys.as_ref().filter(|_| !id.is_canary()) {
+            keys.host(id);
+        }
+    }
+
+    /// Erases the backup key of a cluster that has left the cell.
+    pub fn erase_key(&self, id: ClusterId) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            self.in_other_shard.lock().remove(&id);
+            let Some(keys) = self.manager_keys.clone() else { return };
+            let _ =
+                self.jobs.share(None).spawn_essential("erasing a backup key", move || keys.erase(id)).await;
+        })
+    }
+
+    /// Rewraps the backup keys of `clusters` with the newest key: the cell's saved copies, and the keys in its own
+    /// backup directory. Returns one message for each failure.
+    pub fn rewrap<'a>(&'a self, clusters: &'a [ClusterId]) -> BoxFuture<'a, Vec<String>> {
+        Box::pin(async move {
+            let mut problems = Vec::new();
+            for &id in clusters.iter().filter(|id| !id.is_canary()) {
+                if let Some(keys) = self.manager_keys.clone() {
+                    let rewrap = move || keys.rewrap_saved(id);
+                    let outcome =
+                        self.jobs.share(None).spawn_essential("rewrapping a backup key", rewrap).await;
+                    if let Err(error) = outcome.map_err(io::Error::other).flatten() {
+                        problems
+                            .push(format!("failed to rewrap the saved backup key of cluster {id}: {error}"));
+                    }
+                }
+
+                // The keys in the fleet's bucket are wrapped by the fleet key, which has a rotation of its own.
+                if self.fleet.is_some() {
+                    continue;
+                }
+                let rewrap = move |store: &BackupStore| store.rewrap(id);
+                let mut outcome = self.run_blocking(&self.flushes, None, rewrap).await;
+                if matches!(outcome, Err(RestoreError::Backup(BackupError::Conflict))) {
+                    tokio::time::sleep(POLL_INTERVAL).await;
+                    outcome = self.run_blocking(&self.flushes, None, rewrap).await;
+                }
+                problems.extend(
+                    outcome
+                        .err()
+                        .map(|error| format!("failed to rewrap the backup key of cluster {id}: {error}")),
+                );
+            }
+            problems
+        })
     }
 }

@@ -11,7 +11,8 @@ use base_ids::ClusterId;
 use store_mvcc::{KeySpace, Revision};
 use tokio::time::Instant;
 
-use crate::{BackupService, CellReplicas, RestoreError, is_leader};
+use crate::cluster::is_leader;
+use crate::{BackupService, CellReplicas, RestoreError};
 
 /// Interval between searches for backups with expired data.
 const PRUNE_INTERVAL: Duration = Duration::from_secs(3600);

@@ -28,9 +28,10 @@ use tenant_restore::{RestoreOptions, RestorePlan, UndeleteError};
 use tokio::sync::{Mutex, watch};
 use tokio::time::Instant;
 
-use crate::cluster::OpenCluster;
+use crate::cluster::{CellReplicas, OpenCluster, is_leader};
 use crate::jobs::{Job, JobKind};
-use crate::{BackupService, RestoreError, is_leader};
+use crate::timer::POLL_INTERVAL;
+use crate::{BackupService, RestoreError};
 
 /// The collection in which each command of a job records its progress.
 pub(crate) const JOB_COLLECTION: &str = "_restore";
@@ -312,6 +313,11 @@ pub(crate) fn must_finish(hosted: &dyn OpenCluster) -> bool {
     is_leader(hosted) && is_pending(hosted.group().space()) && !hosted.is_store_only()
 }
 
+/// Returns the number of clusters that `cell` leads and whose restore has begun to write, but has not ended.
+pub fn unfinished_restores(cell: &dyn CellReplicas) -> usize {
+    cell.open_clusters().iter().filter(|hosted| must_finish(hosted.as_ref())).count()
+}
+
 /// Returns true if this replica should call [`resume`] now.
 pub(crate) fn claim_resume(hosted: &dyn OpenCluster, now: Instant) -> bool {
     if !must_finish(hosted) {
@@ -447,7 +453,7 @@ async fn confirm_leadership(hosted: &dyn OpenCluster) -> Result<Term, RestoreErr
     hosted.group().read_index().await?;
     let mut leadership = hosted.group().leadership();
     // A newly created or woken replica receives the leadership notification shortly after it becomes leader.
-    let leader_term = tokio::time::timeout(crate::POLL_INTERVAL, leadership.wait_for(Option::is_some)).await;
+    let leader_term = tokio::time::timeout(POLL_INTERVAL, leadership.wait_for(Option::is_some)).await;
     leader_term.ok().and_then(|term| *term.ok()?).ok_or(RestoreError::NotLeader)
 }
 

@@ -6,7 +6,7 @@
 //! The interval counts from the last flush and not from the change, so a single change after a quiet time is still
 //! stored within seconds, at no further cost.
 //!
-//! Not here: the timer, and the flushes themselves (the crate's root, and `audit`).
+//! Not here: the polling (`timer`), and the flushes themselves (`flush` and `audit`).
 
 use std::cell::LazyCell;
 use std::collections::{HashMap, HashSet};

@@ -3,21 +3,26 @@
 use std::alloc::System;
 use std::assert_matches;
 use std::hint::black_box;
+use std::time::Duration;
 
 use base_clock::SystemClock;
 use base_fair_cpu::{TenantShare, pace};
 use base_memory::AccountingAllocator;
 use base_net::pki::Ca;
 use fleet_model::fleet::{BackupSettings, FleetRole, FleetSettings};
-use store_mvcc::{KeySpace, KeySpaceLimits, StorageQuota, StoreKey, WriteCommand, WriteOp};
+use futures::future::BoxFuture;
+use store_backup::{BackupError, BackupStore, RestorePoint};
+use store_mvcc::{KeySpace, KeySpaceLimits, Revision, StorageQuota, StoreKey, WriteCommand, WriteOp};
 use store_raft::{FixedKey, RaftGroup};
 use tenant_apiserver::ControlPlane;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
+use tokio::time::timeout;
 
 use super::*;
-use crate::jobs::JobKind;
+use crate::jobs::{Job, JobKind};
 use crate::restore::{RestoreKind, delete_op, is_incomplete, is_pending, put_op};
+use crate::timer::POLL_INTERVAL;
 
 #[global_allocator]
 static ALLOCATOR: AccountingAllocator<System> = AccountingAllocator(System);

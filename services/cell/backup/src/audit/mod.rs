@@ -35,8 +35,10 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
 use self::spool::{Spool, SpoolUpdate};
+use crate::flush::MAX_FLUSH_ATTEMPTS;
 use crate::schedule::{FlushRound, FlushTiming};
-use crate::{BackupService, CellReplicas, MAX_FLUSH_ATTEMPTS, POLL_INTERVAL, RestoreError};
+use crate::timer::POLL_INTERVAL;
+use crate::{BackupService, CellReplicas, RestoreError};
 
 pub use spool::SPOOL_DIR;
 

@@ -14,8 +14,9 @@ use store_backup::{AUDIT_RETENTION_MS, AuditReader, BackupError, BackupStore};
 use tonic::Status;
 
 use super::FLUSH_TIMEOUT;
+use crate::cluster::is_leader;
 use crate::jobs::{Job, JobKind};
-use crate::{BackupService, CellReplicas, is_leader};
+use crate::{BackupService, CellReplicas};
 
 /// A search returns its position after this time, which leaves room within the manager's timeout.
 const SEARCH_TIME: Duration = Duration::from_secs(3);

@@ -18,7 +18,7 @@ use base_ids::ClusterId;
 use parking_lot::Mutex;
 use store_raft::DataKey;
 
-use crate::RESERVE_BYTES;
+use crate::config::RESERVE_BYTES;
 
 /// The directory in a cell's data directory.
 pub const SPOOL_DIR: &str = "audit-spool";
