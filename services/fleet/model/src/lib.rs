@@ -72,6 +72,7 @@ pub mod sign_up;
 mod spec;
 pub mod sso;
 pub mod status;
+pub mod stops;
 pub mod store;
 pub mod upgrade;
 pub mod usage;

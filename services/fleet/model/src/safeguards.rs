@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::fleet::FleetSettings;
+use crate::stops::Stop;
 
 /// A check that can stop part of a fleet automatically.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, ToSchema)]
@@ -183,16 +184,31 @@ pub struct SafeguardFinding {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>, format = "uuid")]
     pub cluster: Option<ClusterId>,
-    /// Says what differs, what has stopped, and which command continues.
+    /// Says what differs and what has stopped.
     pub message: String,
     #[serde(default)]
     pub remedy: FindingRemedy,
 }
 
-/// The arguments of the command that ends a finding, for clients that offer it.
+/// The command that ends a stop, with its arguments and its preview.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
 pub struct FindingRemedy {
+    /// Absent if no command is needed, or if none can help.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub stop: Option<Stop>,
+    /// The command line. A word in capitals stands for the operator's choice.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub command: Option<String>,
+    /// What is kept when the command runs.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub kept: Option<String>,
+    /// What is lost when the command runs.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub lost: Option<String>,
+    /// The cells whose replica can be chosen after a tie.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub cells: Vec<String>,
     /// The ID of the member whose disk must be chosen.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub member_id: Option<String>,
