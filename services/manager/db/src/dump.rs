@@ -4,7 +4,7 @@
 //! A dump is gzip-compressed JSON, one value per line. The first line has its version. Each further object starts a
 //! table and names its columns, and each following array is one row. Neither direction holds the uncompressed text in memory.
 //!
-//! Not here: encryption and storage (`recovery`).
+//! Not here: encryption and storage (`manager-recovery`).
 
 use std::io::{BufRead, BufReader, Write};
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -8,7 +8,7 @@
 //!
 //! A change that was made by hand is journaled like any other, so restoring a dump does not undo it.
 //!
-//! Not here: the bucket (`recovery`).
+//! Not here: the bucket (`manager-recovery`).
 
 use std::collections::BTreeMap;
 

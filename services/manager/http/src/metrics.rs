@@ -11,7 +11,8 @@ use fleet_model::health::HealthReport;
 use fleet_model::safeguards::SafeguardFinding;
 use fleet_model::status::{CellStatus, FleetStatus};
 use futures::future::BoxFuture;
-use manager_lifecycle::recovery;
+use manager_lifecycle::backup_store::store_check;
+use manager_lifecycle::freshness;
 use manager_operations::status::{self, MaintenanceProgress};
 use manager_shares::metrics as shares;
 use prometheus_client::encoding::EncodeLabelSet;
@@ -66,7 +67,7 @@ pub fn register(api: &ApiState, admin: &AdminServer) {
 async fn check_readiness(api: ApiState) -> Result<(), String> {
     // The causes are left out, because the admin port has no authentication.
     api.http.db.check_primary().await.map_err(|_| "the database does not respond, or is a standby")?;
-    recovery::journal::check_current(&api.http).await.map_err(|error| match error {
+    freshness::check_current(&api.http).await.map_err(|error| match error {
         manager_db::DbError::Restoring => {
             "the database has lost changes, and is being brought up to date".to_owned()
         }
@@ -119,7 +120,7 @@ pub fn collect(api: ApiState) -> BoxFuture<'static, MetricSet> {
         metrics.counter("roadstead_manager_mail_failures", help, state.mail.failures());
         let help = "Failed attempts to measure or record usage";
         metrics.counter("roadstead_manager_metering_failures", help, api.billing.metering_failures());
-        let store = recovery::store_check::status(state);
+        let store = store_check::status(state);
         let store = store.map(|store| (vec![("url", store.url)], store.problem.is_none()));
         let help = "1 if this manager can read the backup store";
         metrics.gauge_family("roadstead_manager_backup_store_up", help, store);
@@ -135,7 +136,7 @@ pub fn collect(api: ApiState) -> BoxFuture<'static, MetricSet> {
             let status = status::without_cell_stats(&api.operations, &state.db.cells().await?).await?;
             let pending_sign_ups = state.db.pending_sign_up_count().await?;
             let progress = status::maintenance_progress(&api.operations).await?;
-            let journal_lag = recovery::journal_lag(state).await;
+            let journal_lag = manager_recovery::journal_lag(state).await;
             journal_lag.map(|journal_lag| (status, journal_lag, pending_sign_ups, progress))
         };
         let status = tokio::time::timeout(DATABASE_TIMEOUT, status).await.ok().and_then(Result::ok);

@@ -20,10 +20,10 @@ use manager_core::time;
 use manager_db::{CellRow, ClusterRow, DbError};
 use tonic::{Code, Response, Status};
 
+use crate::backup_store::BucketError;
+use crate::backup_store::bucket::ManagerBucket;
 use crate::cells::CellChannel;
 use crate::driver::DriveError;
-use crate::recovery::RecoveryError;
-use crate::recovery::bucket::ManagerBucket;
 use crate::replication::maintenance;
 use crate::{LifecycleState, cell_calls};
 
@@ -72,8 +72,8 @@ pub(crate) async fn destroy(state: &LifecycleState, row: &ClusterRow) -> Result<
     let by_cell = destroy_on_cell(state, &row.cluster).await;
     let has_moved = state.db.organization_shard(row.organization_id).await?.has_moved;
     let has_shards = has_moved || !row.shard.is_default() || !state.config.shards.is_empty();
-    let by_cell = if has_shards && state.recovery.bucket.is_some() { true } else { by_cell? };
-    let Some((bucket, _)) = &state.recovery.bucket else { return Ok(by_cell) };
+    let by_cell = if has_shards && state.backup_store.bucket.is_some() { true } else { by_cell? };
+    let Some((bucket, _)) = &state.backup_store.bucket else { return Ok(by_cell) };
 
     // A cell reaches only the prefix of its own shard, and may be hostile. That shard may also have no cell left.
     let deleted = match has_moved {
@@ -83,7 +83,7 @@ pub(crate) async fn destroy(state: &LifecycleState, row: &ClusterRow) -> Result<
     deleted.map(|()| by_cell).map_err(|error| store_failure(row, &error))
 }
 
-fn store_failure(row: &ClusterRow, error: &RecoveryError) -> DriveError {
+fn store_failure(row: &ClusterRow, error: &BucketError) -> DriveError {
     tracing::warn!(cluster = %row.cluster.id, error = %base_error::chain(error), "failed to delete the backup");
     DriveError::Backup { message: "the backup store is unavailable".to_owned(), transient: true }
 }
@@ -99,7 +99,7 @@ pub async fn unchecked_copies(state: &LifecycleState, row: &ClusterRow) -> Resul
 
     // With a stated retention, the receipt has the time at which the last version expires.
     if let (Some((bucket, fleet)), Some(settings), None) =
-        (&state.recovery.bucket, &state.config.backup, state.config.backup_version_retention)
+        (&state.backup_store.bucket, &state.config.backup, state.config.backup_version_retention)
         && !bucket
             .is_deletion_final(&settings.url, *fleet)
             .await
@@ -115,7 +115,7 @@ pub async fn unchecked_copies(state: &LifecycleState, row: &ClusterRow) -> Resul
 
 /// Also covers the partial copies of a move that was reversed. An error in one shard does not spare the others.
 /// An old cell that has returned may have written to its prefix again, and those objects are deleted too.
-async fn delete_in_all_shards(bucket: &ManagerBucket, id: ClusterId) -> Result<(), RecoveryError> {
+async fn delete_in_all_shards(bucket: &ManagerBucket, id: ClusterId) -> Result<(), BucketError> {
     let mut outcome = Ok(());
     for shard in bucket.stored_shards().await? {
         outcome = outcome.and(bucket.delete_backup(id, &shard).await);

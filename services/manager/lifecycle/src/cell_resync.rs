@@ -26,9 +26,9 @@ use tonic::{Code, Status};
 
 use crate::LifecycleState;
 use crate::driver::{self, DriveError};
+use crate::freshness::{self, Freshness};
 use crate::observe::CellEvent;
 use crate::plan::ClusterStep;
-use crate::recovery::journal::{self, Freshness};
 
 /// Limits on assignments that are resent concurrently, and in total during registration. The driver handles
 /// the rest.
@@ -145,7 +145,7 @@ pub fn check_step<'a>(
         }
         // The cluster may have been purged or recovered since, on cells that know nothing about it any more.
         let is_purge = matches!(step, ClusterStep::Drain | ClusterStep::Remove);
-        if (is_creation || is_purge) && !journal::is_verified(state, row.cluster.created_at) {
+        if (is_creation || is_purge) && !freshness::is_verified(state, row.cluster.created_at) {
             return Err(DriveError::Backup {
                 message: "the backup store is unavailable".to_owned(),
                 transient: true,
@@ -197,7 +197,7 @@ pub fn adopt_if_newer<'a>(
 
 /// Returns true if the database has just been brought up to date after a restore.
 async fn wait_until_current(state: &LifecycleState) -> Result<bool, DbError> {
-    match journal::wait_until_current(state).await? {
+    match freshness::wait_until_current(state).await? {
         Freshness::Outdated => Err(DbError::Restoring),
         freshness => Ok(freshness == Freshness::CaughtUp),
     }
@@ -228,11 +228,11 @@ async fn adopt(
     if !descriptor.has_replica_on(cell.id) && (cell.dedicated || !descriptor.involves_shard(&cell.shard)) {
         return Ok(None);
     }
-    let is_first = !journal::has_noticed_restore(state);
+    let is_first = !freshness::has_noticed_restore(state);
     let adoption =
         state.db.adopt_from_cell(cell.id, &descriptor, &held.signature, is_first, state.now()).await?;
     if adoption == Adoption::Adopted {
-        journal::set_noticed_restore(state);
+        freshness::set_noticed_restore(state);
         tracing::warn!(cluster = held.cluster_id, cell = %cell.name, "adopted newer state of the cluster from its cell");
         state.changes.notify();
     }

@@ -48,7 +48,7 @@ pub fn catch_up(state: &LifecycleState) -> BoxFuture<'_, Result<(), DbError>> {
                 BatchOutcome::CaughtUp => return Ok(()),
                 BatchOutcome::Interrupted => {
                     // A restored database lacks the routes of newer clusters until it has caught up.
-                    with_timeout(BATCH_TIMEOUT, crate::recovery::journal::check_current(state)).await?;
+                    with_timeout(BATCH_TIMEOUT, crate::freshness::check_current(state)).await?;
                     with_timeout(RELOAD_TIMEOUT, reload(state, &mut cursor)).await?;
                     tracing::warn!(
                         "the change feed was trimmed or the database was restored; reloaded all clusters"

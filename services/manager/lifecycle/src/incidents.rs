@@ -95,7 +95,7 @@ impl IncidentRecorder {
 
     async fn store_heartbeat(&mut self, state: &LifecycleState) -> Result<(), DbError> {
         // The heartbeat of a restored database dates its state, and is needed until the restore is recorded.
-        crate::recovery::journal::check_current(state).await?;
+        crate::freshness::check_current(state).await?;
 
         // If this manager has been running all along, an old heartbeat means that the clock has jumped.
         let may_have_gap = self.last_heartbeat.is_none_or(|time| time.elapsed() >= MIN_GAP);

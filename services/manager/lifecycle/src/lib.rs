@@ -7,13 +7,14 @@
 //! - [`observe`] follows the cells' health, [`cell_calls`] sends them requests, and [`routing`] publishes the routes to
 //!   the gateways. [`feed_reader`] applies the changes that any manager has made, and [`health`] adds what the other
 //!   members observe.
-//! - [`recovery`] and [`cell_resync`] keep a restored database from undoing newer changes.
+//! - [`freshness`] and [`cell_resync`] keep a restored database from undoing newer changes.
 //!
-//! Not here: HTTP (`manager-http`), SQL (`manager-db`), moving replicas (`manager-operations`), and
-//! creating machines (the cell's cloud controllers).
+//! Not here: HTTP (`manager-http`), SQL (`manager-db`), moving replicas (`manager-operations`), recovery
+//! (`manager-recovery`), and creating machines (the cell's cloud controllers).
 
 pub mod addons;
 pub mod backup;
+pub mod backup_store;
 pub mod cell_calls;
 pub mod cell_resync;
 pub mod cells;
@@ -25,6 +26,7 @@ pub mod defaults;
 pub mod deletion;
 pub mod driver;
 pub mod feed_reader;
+pub mod freshness;
 pub mod health;
 pub mod incidents;
 pub mod isolation;
@@ -39,7 +41,6 @@ pub mod placement;
 pub mod plan;
 pub mod queue;
 pub mod receipts;
-pub mod recovery;
 pub mod replication;
 pub mod reports;
 pub mod restore;
@@ -58,8 +59,9 @@ use base_opaque::{Opaque, deref_to_fields};
 use futures::future::BoxFuture;
 use manager_core::{CoreState, leases};
 
+use crate::backup_store::{BackupStore, store_check};
+use crate::freshness::FreshnessState;
 use crate::receipts::{ReceiptError, ReceiptSigner};
-use crate::recovery::RecoveryState;
 
 /// The in-memory state about clusters and their cells. It dereferences to the [`CoreState`].
 pub struct LifecycleState(Opaque<LifecycleFields>);
@@ -76,7 +78,8 @@ pub struct LifecycleFields {
     activity_defaults: defaults::CellActivityDefaults,
     pub routes: routing::RoutePublisher,
     pub queue: queue::WorkQueue,
-    pub recovery: RecoveryState,
+    pub backup_store: BackupStore,
+    pub freshness: FreshnessState,
     pub replication: replication::ReplicationState,
     pub receipts: ReceiptSigner,
     pub meter: meter_queue::MeterQueue,
@@ -92,7 +95,8 @@ impl LifecycleState {
     /// Creates the state, and loads the key that signs receipts. It starts no task.
     pub fn open(
         core: Arc<CoreState>,
-        recovery: RecoveryState,
+        backup_store: BackupStore,
+        freshness: FreshnessState,
     ) -> BoxFuture<'static, Result<Arc<LifecycleState>, ReceiptError>> {
         Box::pin(async move {
             let receipts = ReceiptSigner::open(&core.db, &core.config.fleet_key).await?;
@@ -104,7 +108,8 @@ impl LifecycleState {
                 activity_defaults: defaults::CellActivityDefaults::default(),
                 routes: routing::RoutePublisher::default(),
                 queue: queue::WorkQueue::default(),
-                recovery,
+                backup_store,
+                freshness,
                 replication: replication::ReplicationState::default(),
                 receipts,
                 meter: meter_queue::MeterQueue::default(),
@@ -132,8 +137,7 @@ pub fn spawn_loops(state: &Arc<LifecycleState>) {
 
     // Subscribe before the cells are observed, so that no connection is missed.
     tasks.spawn(cell_resync::run(state.clone(), state.observed.subscribe()));
-    tasks.spawn(recovery::journal::run(state.clone()));
-    tasks.spawn(recovery::store_check::run(state.clone()));
+    tasks.spawn(store_check::run(state.clone()));
     tasks.spawn(feed_reader::run(state.clone()));
     tasks.spawn(queue::run(state.clone()));
     tasks.spawn(observe::run(state.clone()));
@@ -142,7 +146,7 @@ pub fn spawn_loops(state: &Arc<LifecycleState>) {
 
     let observer = state.clone();
     // The holder of the lease backs up the database, so any manager that can do so is better connected.
-    let count_cells = move || match recovery::store_check::is_misconfigured(&observer) {
+    let count_cells = move || match store_check::is_misconfigured(&observer) {
         true => 0,
         false => observer.observed.connected_shared_cells(),
     };

@@ -1,6 +1,6 @@
 //! Keeps a mistaken SQL statement from destroying clusters, or from hiding them.
 //!
-//! Not here: a database that was restored (`recovery`).
+//! Not here: a database that was restored (`freshness`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use fleet_model::safeguards::{Safeguard, SafeguardMode};
 use manager_core::safeguards::report_mistake;
 use manager_db::DbError;
 
-use crate::recovery::journal::{self, Freshness};
+use crate::freshness::{self, Freshness};
 use crate::{LifecycleState, cell_resync};
 
 /// Interval between counts of the clusters. With it, missing rows are reported within a minute.
@@ -50,7 +50,7 @@ pub async fn restore_deleted_rows(state: &LifecycleState, previous_count: i64) -
         return Ok(count);
     }
     // A restore or a failover also lowers the count, until the database has caught up.
-    if journal::wait_until_current(state).await? != Freshness::Current {
+    if freshness::wait_until_current(state).await? != Freshness::Current {
         return Ok(previous_count);
     }
 

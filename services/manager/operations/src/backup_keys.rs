@@ -18,7 +18,7 @@ use fleet_rpc::{ConvertBackupKeyRequest, ConvertBackupKeyResponse};
 use manager_core::fleet_key;
 use manager_db::DbError;
 use manager_lifecycle::LifecycleState;
-use manager_lifecycle::recovery::journal::{self, Freshness};
+use manager_lifecycle::freshness::{self, Freshness};
 use tonic::{Request, Response, Status};
 
 use crate::backup_relay::database_error;
@@ -39,7 +39,7 @@ impl BackupKeyService {
     /// Returns true if the cell may have the key. With `may_read`, it need not have a replica.
     async fn is_entitled(&self, cell: CellId, cluster: ClusterId, may_read: bool) -> Result<bool, DbError> {
         // A restored database may list a cell that the cluster has left since.
-        if journal::wait_until_current(&self.state).await? == Freshness::Outdated {
+        if freshness::wait_until_current(&self.state).await? == Freshness::Outdated {
             return Err(DbError::Restoring);
         }
         let access = self.state.db.backup_access(cluster, cell, self.state.now()).await?;

@@ -24,8 +24,7 @@ use manager_core::problem::ApiError;
 use manager_db::DocumentOwner;
 use manager_lifecycle::cloud::accounts::OrganizationAccounts;
 use manager_lifecycle::cloud::{ProviderAccount, ProviderCalls, REQUEST_TIMEOUT, provider_names};
-use manager_lifecycle::recovery;
-use manager_lifecycle::recovery::journal::{self, Freshness};
+use manager_lifecycle::freshness::{self, Freshness};
 use manager_lifecycle::replication::maintenance;
 
 use crate::{OperationsState, retained_volumes};
@@ -174,9 +173,9 @@ async fn list_within(state: &OperationsState, timeout: Duration) -> Result<Cloud
 /// `Conflict` while the database may lack clusters: during a recovery, or while a cell cannot be asked.
 async fn held_clusters(state: &OperationsState) -> Result<HashSet<ClusterId>, ApiError> {
     let refuse = |reason: &str| ApiError::Conflict(format!("orphans are not deleted {reason}"));
-    if journal::wait_until_current(state).await? != Freshness::Current
-        || !journal::is_verified(state, Timestamp::UNIX_EPOCH)
-        || recovery::status(state).await?.remaining > 0
+    if freshness::wait_until_current(state).await? != Freshness::Current
+        || !freshness::is_verified(state, Timestamp::UNIX_EPOCH)
+        || manager_recovery::status(state).await?.remaining > 0
     {
         return Err(refuse("during a recovery; try again when it has finished"));
     }

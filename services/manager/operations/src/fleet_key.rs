@@ -18,10 +18,11 @@ use manager_core::reencrypt::reencrypt_database;
 use manager_core::{CoreState, documents, settings};
 use manager_db::{DbError, DocumentOwner, ManagerFleetKeys};
 use manager_lifecycle::LifecycleState;
+use manager_lifecycle::backup_store::bucket::DumpName;
 use manager_lifecycle::receipts::version_expiry;
-use manager_lifecycle::recovery::bucket::DumpName;
-use manager_lifecycle::recovery::{RecoveryError, journal, use_active_key};
+use manager_recovery::RecoveryError;
 use manager_recovery::disaster_recovery::backups;
+use manager_recovery::journal::{self, use_active_key};
 
 /// Interval between checks for a step that is due. A check reads one row.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -153,7 +154,7 @@ async fn split_dumps(
     state: &LifecycleState,
     rotation: &KeyRotation,
 ) -> Result<(Vec<DumpName>, Vec<DumpName>), RecoveryError> {
-    let Some((bucket, fleet)) = &state.recovery.bucket else { return Ok((Vec::new(), Vec::new())) };
+    let Some((bucket, fleet)) = &state.backup_store.bucket else { return Ok((Vec::new(), Vec::new())) };
     let dumps = bucket.dumps(Some(*fleet)).await?;
     Ok(dumps.into_iter().partition(|dump| dump.segment > rotation.last_old_segment))
 }
@@ -248,7 +249,7 @@ pub fn advance(state: &LifecycleState) -> BoxFuture<'_, Result<bool, RecoveryErr
                 RotationStep::BackupKeys
             }
             RotationStep::BackupKeys => {
-                if let Some((bucket, _)) = &state.recovery.bucket {
+                if let Some((bucket, _)) = &state.backup_store.bucket {
                     backups::back_up(state).await?;
                     bucket.rewrap_backup_keys().await?;
                     rotation.rewrapped_at = Some(state.now());
@@ -342,7 +343,7 @@ async fn release_bucket(
     rotation: &KeyRotation,
     delete_old_dumps: bool,
 ) -> Result<(), RecoveryError> {
-    let Some((bucket, fleet)) = &state.recovery.bucket else { return Ok(()) };
+    let Some((bucket, fleet)) = &state.backup_store.bucket else { return Ok(()) };
     if !delete_old_dumps && !split_dumps(state, rotation).await?.1.is_empty() {
         return Ok(());
     }
@@ -352,7 +353,7 @@ async fn release_bucket(
     backups::back_up(state).await?;
     let (current, old) = split_dumps(state, rotation).await?;
     bucket.first_readable(&current).await?.ok_or(RecoveryError::NoDump)?;
-    bucket.delete(*fleet, &current, &old).await
+    Ok(bucket.delete(*fleet, &current, &old).await?)
 }
 
 fn to_api_error(error: RecoveryError) -> ApiError {

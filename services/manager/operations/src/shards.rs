@@ -18,12 +18,13 @@ use fleet_model::shard::{MovingCluster, OrganizationShard, ShardInfo, ShardMoveP
 use futures::future::BoxFuture;
 use manager_core::problem::ApiError;
 use manager_db::{CellRow, ClusterRow, DbError};
+use manager_lifecycle::backup_store::bucket::ManagerBucket;
 use manager_lifecycle::driver::{DriveError, drive_soon};
-use manager_lifecycle::recovery::bucket::ManagerBucket;
-use manager_lifecycle::recovery::journal::{self, Freshness};
+use manager_lifecycle::freshness::{self, Freshness};
 use manager_lifecycle::replication::{maintenance, observed_cells, observed_replicas};
-use manager_lifecycle::{LifecycleState, cell_resync, recovery};
+use manager_lifecycle::{LifecycleState, cell_resync};
 use manager_recovery::backup_verification::{self, Attempt};
+use manager_recovery::journal;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
 use tonic::Code;
@@ -249,8 +250,8 @@ async fn take_step(state: &Arc<LifecycleState>, id: ClusterId) -> Result<(), Mov
 /// the one to replace or delete.
 async fn current_row(state: &LifecycleState, id: ClusterId) -> Result<Option<ClusterRow>, MoveProblem> {
     let row = state.db.cluster_row(id).await?;
-    let is_verified = row.as_ref().is_none_or(|row| journal::is_verified(state, row.cluster.created_at));
-    let is_current = is_verified && journal::wait_until_current(state).await? == Freshness::Current;
+    let is_verified = row.as_ref().is_none_or(|row| freshness::is_verified(state, row.cluster.created_at));
+    let is_current = is_verified && freshness::wait_until_current(state).await? == Freshness::Current;
     if is_current {
         Ok(row)
     } else {
@@ -271,7 +272,7 @@ async fn at_same_step(state: &LifecycleState, row: &ClusterRow) -> Result<Option
 /// Copies most of the backup, and then lets the replicas move.
 async fn start(state: &LifecycleState, row: &ClusterRow, target: &ShardName) -> Result<(), MoveProblem> {
     check_movable(state, row, target).await?;
-    if let Some((bucket, _)) = &state.recovery.bucket {
+    if let Some((bucket, _)) = &state.backup_store.bucket {
         let copied = bucket.copy_backup(row.cluster.id, &row.shard, target).await;
         delete_copy_if_purged(state, bucket, row.cluster.id, target).await?;
         copied?;
@@ -376,7 +377,7 @@ async fn check_has_backup(
     row: &ClusterRow,
     target: &ShardName,
 ) -> Result<(), MoveProblem> {
-    let Some((bucket, _)) = &state.recovery.bucket else { return Ok(()) };
+    let Some((bucket, _)) = &state.backup_store.bucket else { return Ok(()) };
     let id = row.cluster.id;
     if bucket.has_backup(id, &row.shard).await? || bucket.has_backup(id, target).await? {
         return Ok(());
@@ -400,9 +401,9 @@ async fn hand_over(
     }
 
     let has_same_cells = |current: &ClusterRow| current.cluster.cells == row.cluster.cells;
-    if let Some((bucket, _)) = &state.recovery.bucket {
+    if let Some((bucket, _)) = &state.backup_store.bucket {
         let copy = async {
-            recovery::use_active_key(state).await?;
+            journal::use_active_key(state).await?;
             let handover = bucket.prepare_handover(id, &row.shard, target).await?;
             if at_same_step(state, row).await?.filter(has_same_cells).is_none() {
                 return Ok(false);
@@ -461,7 +462,7 @@ async fn finish(state: &LifecycleState, row: &ClusterRow, previous: &ShardName) 
         return problem(format!("the cluster still has a replica on the lost cell {}; {remedy}", cell.name));
     }
 
-    if let Some((bucket, _)) = state.recovery.bucket.as_ref().filter(|_| *previous != row.shard) {
+    if let Some((bucket, _)) = state.backup_store.bucket.as_ref().filter(|_| *previous != row.shard) {
         if state.settings().is_brake_applied() {
             return problem("the old backup is kept until the brake is released");
         }

@@ -12,8 +12,9 @@ use fleet_rpc::GetStatsRequest;
 use futures::future::{BoxFuture, join_all};
 use manager_core::fleet_key::{KeyRotation, ROTATION_NAME, RotationStep};
 use manager_db::{CellRow, DbError, DocumentOwner};
+use manager_lifecycle::backup_store::store_check;
+use manager_lifecycle::health;
 use manager_lifecycle::observe::{self, ReplicaOutage};
-use manager_lifecycle::{health, recovery};
 use manager_recovery::backup_verification;
 
 use crate::{OperationsState, members, replicas};
@@ -49,7 +50,7 @@ pub fn without_cell_stats<'a>(
         }
 
         // Before the first backup, count from the start of the oldest running member.
-        let last_backup = recovery::last_backup_at(state).await?;
+        let last_backup = manager_recovery::last_backup_at(state).await?;
         let since = last_backup.or(members.iter().map(|member| member.started_at).min());
         let backup_age =
             since.map_or(0, |since| state.now().duration_since(since).as_secs().max(0).unsigned_abs());
@@ -79,7 +80,7 @@ pub fn without_cell_stats<'a>(
             cells: cells.iter().map(cell_status).collect(),
             clusters: count_clusters(state, cells).await?,
             isolation: replicas::isolation::status(state, cells).await?,
-            backup_store: recovery::store_check::status(state),
+            backup_store: store_check::status(state),
             manager_backup_age_seconds: settings.backup.is_some().then_some(backup_age),
             backup_verification_failures: backup_verification::summary(state).await?.failed,
             heaviest_clusters: Vec::new(),

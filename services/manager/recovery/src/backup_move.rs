@@ -4,7 +4,7 @@
 //! copied. The pause lasts until a manager starts with the new store, because only its file has the cells' credentials.
 //! The command can be repeated after any failure. A manager that restarts with the old store ends the pause.
 //!
-//! Not here: managers whose file names another store (`fleet_store` in `manager-lifecycle`).
+//! Not here: managers whose file names another store (`fleet_store`).
 
 use std::time::Duration;
 
@@ -15,8 +15,9 @@ use futures::future::BoxFuture;
 use manager_core::config::ManagerConfig;
 use manager_db::ManagerDb;
 use manager_db::backup_store::{self, BackupStoreRecord};
-use manager_lifecycle::recovery::RecoveryError;
-use manager_lifecycle::recovery::bucket::ManagerBucket;
+use manager_lifecycle::backup_store::bucket::ManagerBucket;
+
+use crate::RecoveryError;
 
 /// A manager reads the settings every minute, a cell gets them with a heartbeat ten seconds later, and a request that is
 /// under way times out after 30 seconds.

@@ -47,11 +47,10 @@ use manager_core::{CoreState, authority, leases, safeguards, secret};
 use manager_db as db;
 use manager_http::{ApiState, HttpState, rest};
 use manager_identity::{IdentityState, auth};
-use manager_lifecycle::recovery::fleet_store;
 use manager_lifecycle::{LifecycleState, cell_resync, feed_reader};
 use manager_operations::{OperationsState, members, replicas, rpc, upgrade};
-use manager_recovery::ownership;
 use manager_recovery::ownership::start::Confirmation;
+use manager_recovery::{fleet_store, ownership};
 
 pub use fleet_id::{DatabaseOwner, claim_database, database_owner};
 pub use fleet_id_check::{FleetDirectory, verify_and_claim_database};
@@ -64,9 +63,9 @@ pub use manager_core::pods::{PodGrant, PodTokenError, PodVerifier};
 pub use manager_db::{DatabaseUrl, DbError, ParseDatabaseUrlError};
 pub use manager_http::https::HttpsError;
 pub use manager_identity::auth::password::PasswordError;
+pub use manager_lifecycle::backup_store::bucket::has_readable_dump;
 pub use manager_lifecycle::cell_resync::UnservedCluster;
-pub use manager_lifecycle::recovery::RecoveryError;
-pub use manager_lifecycle::recovery::bucket::has_readable_dump;
+pub use manager_recovery::RecoveryError;
 pub use manager_recovery::backup_move::{WRITERS_STOP_WITHIN, move_backups};
 pub use manager_recovery::disaster_recovery::restore::{
     RecoverOptions, RecoveredFleet, recover_fleet, recover_into_new_store, rehearse_recovery, start_drill,
@@ -300,12 +299,12 @@ async fn start_manager(
     ownership::start::confine_drill(&db, &mut config).await?;
     let time = TimeKeeper::open(clock.clone(), &db, config.compare_clocks).await?;
     let configured = config.clone();
-    let recovery = fleet_store::open(&db, &mut config, time.clock.now()).await?;
+    let (backup_store, freshness) = fleet_store::open(&db, &mut config, time.clock.now()).await?;
     manager_recovery::migrate::at_start(&db, &config).await?;
     let core = CoreState::open(config, db, time, tasks.clone()).await?;
     upgrade::record_version(&core.db).await?;
 
-    let lifecycle = LifecycleState::open(core.clone(), recovery).await?;
+    let lifecycle = LifecycleState::open(core.clone(), backup_store, freshness).await?;
     let Confirmation::Confirmed(claim) = ownership::start::confirm(&lifecycle).await? else {
         core.db.close().await;
         return Manager::start(configured, clock, &tasks).await;

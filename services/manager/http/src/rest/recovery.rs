@@ -14,9 +14,10 @@ use fleet_model::recovery::{
 };
 use manager_core::problem::{ApiError, FieldErrors};
 use manager_lifecycle::LifecycleState;
-use manager_lifecycle::recovery::journal::{self, Freshness};
-use manager_lifecycle::recovery::{self, RecoveryError};
+use manager_lifecycle::backup_store::BucketError;
+use manager_lifecycle::freshness::{self, Freshness};
 use manager_recovery::disaster_recovery::{backups, histories, lost_clusters, lost_quorum};
+use manager_recovery::{RecoveryError, journal};
 
 use super::ApiResult;
 use super::access::ClusterContext;
@@ -29,7 +30,7 @@ pub(super) async fn guard(
     request: Request,
     next: Next,
 ) -> ApiResult<Response> {
-    if journal::wait_until_current(&state).await? == Freshness::Outdated {
+    if freshness::wait_until_current(&state).await? == Freshness::Outdated {
         let message = "the manager's database was restored and is being brought up to date; try again";
         return Err(ApiError::Unavailable(message.to_owned()));
     }
@@ -53,7 +54,7 @@ pub(super) async fn back_up(
         Err(RecoveryError::Db(error)) => Err(error.into()),
         Err(error @ RecoveryError::NoBucket) => Err(ApiError::Conflict(error.to_string())),
         // Only the operator can call this, so the details may be shown.
-        Err(error @ RecoveryError::BucketFull(_)) => {
+        Err(error @ RecoveryError::Bucket(BucketError::Full(_))) => {
             Err(ApiError::Conflict(base_error::chain(&error).to_string()))
         }
         Err(error) => Err(ApiError::Unavailable(base_error::chain(&error).to_string())),
@@ -63,7 +64,7 @@ pub(super) async fn back_up(
 #[utoipa::path(get, path = "/api/v1/fleet/recovery", operation_id = "get_recovery_status",
     responses((status = 200, body = RecoveryStatus)))]
 pub(super) async fn status(state: State<Arc<LifecycleState>>) -> ApiResult<Json<RecoveryStatus>> {
-    Ok(Json(recovery::status(&state).await?))
+    Ok(Json(manager_recovery::status(&state).await?))
 }
 
 #[utoipa::path(post, path = "/api/v1/organizations/{organization}/clusters/{cluster}/rebuild", operation_id = "rebuild_cluster",
@@ -75,7 +76,7 @@ pub(super) async fn rebuild(
     ctx: ClusterContext,
 ) -> ApiResult<(StatusCode, Json<RecoveryStatus>)> {
     lost_clusters::recover_cluster(&state, ctx.cluster.id).await?;
-    Ok((StatusCode::ACCEPTED, Json(recovery::status(&state).await?)))
+    Ok((StatusCode::ACCEPTED, Json(manager_recovery::status(&state).await?)))
 }
 
 #[utoipa::path(post, path = "/api/v1/organizations/{organization}/clusters/{cluster}/accept-state", operation_id = "accept_cluster_state",

@@ -10,8 +10,8 @@ use fleet_model::clock::ConfirmClock;
 use fleet_model::safeguards::{ApplyBrake, Brake, EnforcedSafeguards};
 use manager_core::problem::ApiError;
 use manager_core::{CoreState, safeguards};
-use manager_lifecycle::recovery::journal;
 use manager_operations::{OperationsState, clocks};
+use manager_recovery::journal;
 use serde_json::Value;
 
 use super::ApiResult;

@@ -26,7 +26,7 @@ use tokio::time::Instant;
 use super::accounts::OrganizationAccounts;
 use super::providers;
 use crate::LifecycleState;
-use crate::recovery::journal;
+use crate::freshness;
 
 /// Interval between comparisons with a provider while nothing changes. One costs at most 10 KB.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -266,7 +266,7 @@ async fn load(state: &LifecycleState, table: &mut GrantTable, ids: Vec<ClusterId
 
     // A restored database lacks newer clusters and accounts until it has caught up.
     state.db.check_not_restoring().await?;
-    journal::check_current(state).await?;
+    freshness::check_current(state).await?;
 
     for index in &changed {
         Arc::make_mut(&mut table.0[*index]).update_digest();

@@ -92,7 +92,7 @@ pub(crate) async fn heartbeat(
             FleetRole::Cell => {
                 // If this manager does not know the shard or the store, the cell keeps the secrets that it has.
                 let secrets = settings::secrets(&state.config, &state.settings(), &shard, dedicated)
-                    .filter(|_| manager_lifecycle::recovery::fleet_store::has_cell_credentials(state));
+                    .filter(|_| manager_recovery::fleet_store::has_cell_credentials(state));
                 secrets.and_then(|secrets| serde_json::to_string(&secrets).ok()).unwrap_or_default()
             }
             _ => String::new(),

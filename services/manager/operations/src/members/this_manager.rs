@@ -17,7 +17,7 @@ use manager_core::safeguards::report_mistake;
 use manager_core::{authority, settings};
 use manager_db::{DbError, MemberRow};
 use manager_lifecycle::names;
-use manager_lifecycle::recovery::fleet_store;
+use manager_recovery::fleet_store;
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 

@@ -10,9 +10,11 @@ use fleet_model::safeguards::Safeguard;
 use futures::TryFutureExt;
 use futures::future::BoxFuture;
 use manager_core::safeguards;
-use manager_lifecycle::LifecycleState;
-use manager_lifecycle::recovery::bucket::{DumpName, ManagerBucket};
-use manager_lifecycle::recovery::{RecoveryError, journal, last_backup_at, use_active_key};
+use manager_lifecycle::backup_store::BucketError;
+use manager_lifecycle::backup_store::bucket::{DumpName, ManagerBucket};
+use manager_lifecycle::{LifecycleState, freshness};
+
+use crate::{RecoveryError, journal, last_backup_at};
 
 const BACKUP_INTERVAL: Duration = Duration::from_secs(3600);
 
@@ -26,7 +28,7 @@ const LOSS_REASON: &str = "backups of the database have disappeared from the bac
 /// its settings, and before it can purge a cluster. [`replace_lost_dump`] makes up for a failure.
 pub fn check_store_at_start(state: &LifecycleState) -> BoxFuture<'_, ()> {
     Box::pin(async move {
-        let Some((bucket, fleet)) = &state.recovery.bucket else { return };
+        let Some((bucket, fleet)) = &state.backup_store.bucket else { return };
         let is_new_store = state.settings().backup.as_ref().map(|backup| &backup.url)
             != state.config.backup.as_ref().map(|backup| &backup.url);
 
@@ -34,7 +36,7 @@ pub fn check_store_at_start(state: &LifecycleState) -> BoxFuture<'_, ()> {
             let recorded = last_backup_at(state).await?;
             if is_new_store {
                 state.db.forget_backup().await?;
-            } else if !journal::is_failing(state)
+            } else if !freshness::is_failing(state)
                 && !has_last_dump(&bucket.dumps(Some(*fleet)).await?, recorded)
             {
                 safeguards::report_mistake(state, Safeguard::BackupHistory, LOSS_REASON).await;
@@ -55,7 +57,7 @@ fn has_last_dump(dumps: &[DumpName], recorded: Option<Timestamp>) -> bool {
 pub(super) async fn run(state: &LifecycleState) {
     let mut is_failing = false;
     let mut known_dump = None;
-    while state.recovery.bucket.is_some() {
+    while state.backup_store.bucket.is_some() {
         // A new dump would hide a loss, so the comparison comes first.
         let outcome = replace_lost_dump(state, &mut known_dump).and_then(|()| back_up_if_due(state)).await;
         if let (Err(error), false) = (&outcome, is_failing) {
@@ -73,7 +75,7 @@ pub async fn replace_lost_dump(
     state: &LifecycleState,
     known: &mut Option<DumpName>,
 ) -> Result<(), RecoveryError> {
-    let Some((bucket, fleet)) = &state.recovery.bucket else { return Ok(()) };
+    let Some((bucket, fleet)) = &state.backup_store.bucket else { return Ok(()) };
 
     // In this order, neither a new dump nor pruning in the meantime looks like a loss.
     let recorded = last_backup_at(state).await?;
@@ -108,10 +110,10 @@ pub async fn back_up_if_due(state: &LifecycleState) -> Result<(), RecoveryError>
 /// Writes a dump now.
 pub fn back_up(state: &LifecycleState) -> BoxFuture<'_, Result<ManagerBackup, RecoveryError>> {
     Box::pin(async move {
-        let (bucket, fleet) = state.recovery.bucket.as_ref().ok_or(RecoveryError::NoBucket)?;
+        let (bucket, fleet) = state.backup_store.bucket.as_ref().ok_or(RecoveryError::NoBucket)?;
         let outcome = write_dump(state, bucket, *fleet).await;
         // Expired dumps must not keep a bucket full.
-        if matches!(outcome, Ok(_) | Err(RecoveryError::BucketFull(_)))
+        if matches!(outcome, Ok(_) | Err(RecoveryError::Bucket(BucketError::Full(_))))
             && let Some(now) = safeguards::pruning_time(state)
             && let Err(error) = bucket.delete_expired(*fleet, now).await
         {
@@ -130,7 +132,7 @@ async fn write_dump(
     journal::sync(state).await?;
     let created_at = state.now();
     let dump = state.db.dump().await?;
-    use_active_key(state).await?;
+    journal::use_active_key(state).await?;
     let name = bucket.put_dump(fleet, &dump, created_at).await?;
     state.db.record_backup(created_at).await?;
     let backup =

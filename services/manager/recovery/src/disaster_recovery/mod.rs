@@ -4,8 +4,6 @@
 //! [`lost_quorum`] continues clusters from a surviving replica, and [`lost_clusters`] restores those that have none.
 //! [`histories`] stops the replicas that either has replaced.
 //! `docs/internals/recovery.md` gives the reasons.
-//!
-//! Not here: the bucket and the journal (`recovery` in `manager-lifecycle`).
 
 pub mod backups;
 pub mod histories;

@@ -15,11 +15,12 @@ use manager_core::secret;
 use manager_db::owner::{self, Takeover};
 use manager_db::recovery::{self, FormerCell};
 use manager_db::{DatabaseUrl, ManagerDb, NewToken, backup_store, dump};
-use manager_lifecycle::recovery::bucket::{DumpName, ManagerBucket};
-use manager_lifecycle::recovery::{RecoveryError, journal};
+use manager_lifecycle::backup_store::BucketError;
+use manager_lifecycle::backup_store::bucket::{DumpName, ManagerBucket};
 use tokio::net::TcpStream;
 
-use crate::ownership::takeover;
+use crate::ownership::{claims, takeover};
+use crate::{RecoveryError, journal};
 
 /// Time in which a running cell accepts a connection.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -146,7 +147,7 @@ async fn recover_and_copy(
     for cluster in listed?.1 {
         match source.export_backup(cluster.id, &cluster.shard, &destination).await {
             // A hostile cell must not prevent the recovery of the other clusters.
-            Err(RecoveryError::UnusableBackup { prefix, problem }) => {
+            Err(BucketError::UnusableBackup { prefix, problem }) => {
                 recovered
                     .warnings
                     .push(format!("the backup in {prefix}/ was not copied, because it {problem}"));
@@ -194,7 +195,7 @@ fn recover<'a>(
         for dump in newer_dumps.iter().take_while(|dump| **dump != name) {
             warnings.push(format!("the newer dump {} was skipped", dump.path()));
         }
-        if let Some(takeover) = bucket.successor(name.fleet).await? {
+        if let Some(takeover) = claims::successor(&bucket, name.fleet).await? {
             warnings.push(format!(
                 "{} has taken over from this database, and may have newer backups",
                 takeover.to
@@ -332,9 +333,9 @@ async fn choose_dump(
     // An owner that was taken over is history, unless it has gone on.
     let owners: Vec<FleetId> = readable.iter().map(|(name, _)| name.fleet).collect();
     for owner in &owners {
-        if let Some(takeover) = bucket.successor(*owner).await?
+        if let Some(takeover) = claims::successor(bucket, *owner).await?
             && owners.contains(&takeover.to)
-            && !bucket.has_continued(&takeover).await?
+            && !claims::has_continued(bucket, &takeover).await?
         {
             readable.retain(|(name, _)| name.fleet != *owner);
         }

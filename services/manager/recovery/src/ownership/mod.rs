@@ -6,6 +6,7 @@
 //!
 //! Not here: copies of a member's disk (`members::disks` in `manager-operations`).
 
+pub(crate) mod claims;
 pub mod start;
 pub mod takeover;
 pub mod watch;

@@ -16,9 +16,9 @@ use manager_core::{CoreState, leases, safeguards, secret};
 use manager_db::owner::OwnerRecord;
 use manager_db::{DatabaseUrl, DbError, ManagerDb};
 use manager_lifecycle::LifecycleState;
-use manager_lifecycle::recovery::claims::Claim;
 use tonic::transport::server::Connected;
 
+use super::claims::{self, Claim};
 use super::{
     ASK_TIMEOUT, OBJECTION_POLL_INTERVAL, OBJECTION_WAIT, ask_managers, mode, other_database_evidence,
     running_start,
@@ -291,8 +291,8 @@ impl StartClaim {
 
     /// Returns once the claim is in the bucket, if there is one. The journal reports a bucket that fails.
     pub(super) async fn post(&self, state: &LifecycleState) {
-        let Some((bucket, owner)) = &state.recovery.bucket else { return };
-        while bucket.put_claim(*owner, &self.to_claim()).await.is_err() {
+        let Some((bucket, owner)) = &state.backup_store.bucket else { return };
+        while claims::put(bucket, *owner, &self.to_claim()).await.is_err() {
             tokio::time::sleep(OBJECTION_WAIT).await;
         }
     }
@@ -304,10 +304,10 @@ impl StartClaim {
 
     /// Resolves with the evidence if a manager on another database objects.
     pub(super) async fn objection(&self, state: &LifecycleState) -> String {
-        let Some((bucket, owner)) = &state.recovery.bucket else { return std::future::pending().await };
+        let Some((bucket, owner)) = &state.backup_store.bucket else { return std::future::pending().await };
         loop {
             tokio::time::sleep(OBJECTION_POLL_INTERVAL).await;
-            if let Ok(Some(name)) = bucket.take_objection(*owner, &self.to_claim()).await
+            if let Ok(Some(name)) = claims::take_objection(bucket, *owner, &self.to_claim()).await
                 && state.db.has_claim(&self.id).await.unwrap_or(false)
             {
                 return other_database_evidence(&name);

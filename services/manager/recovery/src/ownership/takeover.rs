@@ -12,12 +12,12 @@ use manager_core::error::ManagerError;
 use manager_core::{fleet_key, secret};
 use manager_db::owner::{self, Takeover};
 use manager_db::{ManagerDb, backup_store};
-use manager_lifecycle::recovery::bucket::ManagerBucket;
-use manager_lifecycle::recovery::claims::Claim;
-use manager_lifecycle::recovery::{RecoveryError, RecoveryState};
+use manager_lifecycle::backup_store::bucket::ManagerBucket;
 use tokio::time::Instant;
 
+use super::claims::{self, Claim};
 use super::{ASK_TIMEOUT, OBJECTION_POLL_INTERVAL, ask_managers};
+use crate::{RecoveryError, journal};
 
 /// Catches up with the journal, and gives the database of `config` a new owner ID, which it returns. The next manager
 /// on it needs no confirmation unless it reaches a cell. Running managers have the time `wait` to object.
@@ -58,10 +58,10 @@ async fn take_over_database(
     }
 
     // This replays the old journal, which nothing reads afterwards.
-    RecoveryState::open(db, config, now).await?;
+    journal::open(db, config, now).await?;
     let takeover = Takeover { from, segment: db.journal_state().await?.segment, to: FleetId::generate() };
     if let Some(bucket) = &bucket {
-        if bucket.has_continued(&takeover).await? {
+        if claims::has_continued(bucket, &takeover).await? {
             return Err(refused(RecoveryError::OriginalRunning("its journal has just changed".to_owned())));
         }
         announce(db, config, bucket, &takeover).await?;
@@ -85,20 +85,20 @@ pub(crate) async fn check_managers_stopped(
 ) -> Result<(), RecoveryError> {
     let mut owners = vec![owner];
     let mut last = owner;
-    while let Some(takeover) = bucket.successor(last).await? {
+    while let Some(takeover) = claims::successor(bucket, last).await? {
         last = takeover.to;
         owners.push(last);
     }
     let stored: BTreeSet<FleetId> = bucket.dumps(None).await?.iter().map(|dump| dump.fleet).collect();
     for other in stored {
-        if bucket.successor(other).await?.is_some_and(|takeover| takeover.to == owner) {
+        if claims::successor(bucket, other).await?.is_some_and(|takeover| takeover.to == owner) {
             owners.push(other);
         }
     }
 
     let claim = Claim::Takeover { id: secret::random_hex::<16>() };
     for owner in &owners {
-        bucket.put_claim(*owner, &claim).await?;
+        claims::put(bucket, *owner, &claim).await?;
     }
 
     let deadline = Instant::now() + wait;
@@ -106,12 +106,12 @@ pub(crate) async fn check_managers_stopped(
     while objector.is_none() && Instant::now() < deadline {
         tokio::time::sleep(OBJECTION_POLL_INTERVAL).await;
         for owner in &owners {
-            objector = objector.or(bucket.take_objection(*owner, &claim).await?);
+            objector = objector.or(claims::take_objection(bucket, *owner, &claim).await?);
         }
     }
 
     for owner in &owners {
-        bucket.close_claim(*owner, &claim, None).await?;
+        claims::close(bucket, *owner, &claim, None).await?;
     }
     match objector {
         Some(name) => Err(RecoveryError::OriginalRunning(format!(
@@ -130,5 +130,5 @@ pub(crate) async fn announce(
 ) -> Result<(), RecoveryError> {
     // The record must stay readable for as long as the previous owner's dumps do.
     fleet_key::activate_recorded(db, &config.fleet_key).await?;
-    bucket.put_successor(takeover).await
+    Ok(claims::put_successor(bucket, takeover).await?)
 }

@@ -8,14 +8,14 @@ use fleet_model::safeguards::SafeguardMode;
 use futures::future::BoxFuture;
 use manager_core::{safeguards, secret};
 use manager_db::DbError;
-use manager_lifecycle::recovery::RecoveryError;
-use manager_lifecycle::recovery::claims::Claim;
 
+use super::claims::{self, Claim};
 use super::start::{self, StartClaim};
 use super::{
     ASK_TIMEOUT, CLAIM_CHECK_INTERVAL, Conflict, OBJECTION_WAIT, OwnershipState, ask_managers, mode,
     other_database_evidence,
 };
+use crate::RecoveryError;
 
 /// Interval between comparisons with the other managers. Two in a row must differ, which takes longer than a failover.
 const COMPARISON_INTERVAL: Duration = Duration::from_secs(30);
@@ -46,7 +46,7 @@ pub fn run(state: Arc<OwnershipState>, claim: Option<StartClaim>) -> BoxFuture<'
 
 /// Stops this manager if another one objects to its start. That finds a copy which has copies of the members too.
 async fn finish_claim(state: &OwnershipState, claim: &StartClaim) {
-    let Some((bucket, owner)) = &state.recovery.bucket else { return };
+    let Some((bucket, owner)) = &state.backup_store.bucket else { return };
     claim.post(state).await;
 
     match tokio::time::timeout(OBJECTION_WAIT, claim.objection(state)).await {
@@ -58,7 +58,7 @@ async fn finish_claim(state: &OwnershipState, claim: &StartClaim) {
         }
         Ok(evidence) => report(state, Conflict::Start, Some(evidence)).await,
         // After a failure, the next check closes the claim.
-        Err(_) => drop(bucket.close_claim(*owner, &claim.to_claim(), None).await),
+        Err(_) => drop(claims::close(bucket, *owner, &claim.to_claim(), None).await),
     }
 }
 
@@ -69,10 +69,10 @@ pub fn respond_to_claims(
     is_established: bool,
 ) -> BoxFuture<'_, Result<(), RecoveryError>> {
     Box::pin(async move {
-        let Some((bucket, owner)) = &state.recovery.bucket else { return Ok(()) };
-        let (claims, has_successor) = bucket.claims(*owner).await?;
+        let Some((bucket, owner)) = &state.backup_store.bucket else { return Ok(()) };
+        let (open_claims, has_successor) = claims::list(bucket, *owner).await?;
 
-        for claim in claims {
+        for claim in open_claims {
             let objects = match &claim {
                 // This needs no database, so it also works during a failover.
                 Claim::Takeover { .. } => true,
@@ -89,10 +89,10 @@ pub fn respond_to_claims(
             if objects {
                 tracing::warn!("refused a copy of the fleet's database that uses the same bucket");
             }
-            bucket.close_claim(*owner, &claim, objects.then_some(state.config.name.as_str())).await?;
+            claims::close(bucket, *owner, &claim, objects.then_some(state.config.name.as_str())).await?;
         }
 
-        let successor = if has_successor { bucket.successor(*owner).await? } else { None };
+        let successor = if has_successor { claims::successor(bucket, *owner).await? } else { None };
         let evidence =
             successor.map(|takeover| format!("another one has taken over from this one, as {}", takeover.to));
         report(state, Conflict::Successor, evidence).await;
@@ -129,13 +129,17 @@ pub fn compare<'a>(
         }
         report(state, Conflict::OtherManager, evidence.filter(|_| is_repeated && *has_differed)).await;
 
-        if let Some((bucket, _)) = &state.recovery.bucket
+        if let Some((bucket, _)) = &state.backup_store.bucket
             && let Some(takeover) = state.db.owner_record().await?.takeovers.pop()
         {
             let evidence =
                 format!("the one from which this one has taken over, {}, has changed since", takeover.from);
-            report(state, Conflict::Predecessor, bucket.has_continued(&takeover).await?.then_some(evidence))
-                .await;
+            report(
+                state,
+                Conflict::Predecessor,
+                claims::has_continued(bucket, &takeover).await?.then_some(evidence),
+            )
+            .await;
         }
         Ok(())
     })

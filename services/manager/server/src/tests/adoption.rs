@@ -17,10 +17,10 @@ use manager_db::{ClusterRow, sql};
 use manager_lifecycle::driver::{self, DriveError};
 use manager_lifecycle::plan::ClusterStep;
 use manager_lifecycle::queue::Lane;
-use manager_lifecycle::recovery::journal;
 use manager_lifecycle::replication::maintenance;
 use manager_lifecycle::{cell_calls, cell_resync};
 use manager_operations::OperationsState;
+use manager_recovery::journal;
 use tokio::net::TcpListener;
 use tonic::Code;
 

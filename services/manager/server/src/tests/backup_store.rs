@@ -7,10 +7,11 @@ use std::time::Duration;
 use base_ids::ClusterId;
 use manager_core::config::ManagerConfig;
 use manager_core::settings;
-use manager_lifecycle::recovery::{RecoveryError, fleet_store, journal, store_check};
-use manager_lifecycle::{backup, recovery};
+use manager_lifecycle::backup;
+use manager_lifecycle::backup_store::store_check;
 use manager_recovery::disaster_recovery::backups;
 use manager_recovery::disaster_recovery::restore::{RecoverOptions, recover_fleet};
+use manager_recovery::{RecoveryError, fleet_store, journal, last_backup_at};
 
 use super::Harness;
 use super::recovery::{Site, bucket};
@@ -81,7 +82,7 @@ async fn a_move_copies_everything_and_pauses_until_the_restart(site: &mut Site) 
     let new = with_new_store(site, &old);
     let harness = Harness::start_with(old.clone()).await;
     let state = &harness.manager.state;
-    let is_dumped = async || recovery::last_backup_at(state).await.unwrap().is_some();
+    let is_dumped = async || last_backup_at(state).await.unwrap().is_some();
     WAIT.assert("the first dump is written", is_dumped).await;
     let cluster = ClusterId::generate();
     let objects =
@@ -168,7 +169,7 @@ async fn a_receipt_names_the_stores_that_were_not_checked(site: &mut Site) {
     assert!(unchecked(&harness, older).await[0].contains("was not checked"));
     assert_eq!(unchecked(&harness, newer).await, Vec::<String>::new());
 
-    let (bucket, fleet) = harness.manager.state.recovery.bucket.as_ref().unwrap();
+    let (bucket, fleet) = harness.manager.state.backup_store.bucket.as_ref().unwrap();
     for (url, expected) in [("file:///backups", true), ("gs://backups", false), ("az://backups", false)] {
         assert_eq!(bucket.is_deletion_final(url, *fleet).await.unwrap(), expected, "{url}");
     }

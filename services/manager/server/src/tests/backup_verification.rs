@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use dev_fake_cell::FakeResponse;
 use manager_http::metrics;
-use manager_lifecycle::recovery::store_check;
+use manager_lifecycle::backup_store::store_check;
 use manager_recovery::backup_verification::{run_if_due, summary};
 use tonic::Code;
 

@@ -12,10 +12,10 @@ use futures::FutureExt;
 use manager_core::config::ManagerConfig;
 use manager_core::safeguards;
 use manager_db::{DocumentOwner, ManagerDb, sql};
-use manager_lifecycle::recovery::{RecoveryError, journal};
 use manager_operations::status;
 use manager_recovery::disaster_recovery::backups;
 use manager_recovery::ownership::watch;
+use manager_recovery::{RecoveryError, journal};
 
 use super::Harness;
 use super::members::Machine;

@@ -14,11 +14,11 @@ use manager_core::{authority, settings};
 use manager_db::{DatabaseUrl, DocumentOwner, ManagerDb};
 use manager_events::webhooks::{StoredWebhook, secret_context};
 use manager_lifecycle::receipts::ReceiptSigner;
-use manager_lifecycle::recovery::{RecoveryError, journal};
 use manager_lifecycle::routing::canary_id;
 use manager_operations::fleet_key;
 use manager_recovery::disaster_recovery::backups;
 use manager_recovery::disaster_recovery::restore::{RecoverOptions, recover_fleet};
+use manager_recovery::{RecoveryError, journal};
 use serde_json::json;
 use tempfile::TempDir;
 

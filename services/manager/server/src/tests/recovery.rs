@@ -14,11 +14,12 @@ use fleet_model::replication::CellState;
 use fleet_pki::FleetKey;
 use manager_core::config::ManagerConfig;
 use manager_db::{Adoption, CountRow, DatabaseUrl, ManagerDb, SqlStatement, dump, sql};
-use manager_lifecycle::recovery::{RecoveryError, journal};
+use manager_lifecycle::backup_store::BucketError;
 use manager_lifecycle::{cell_resync, driver, routing};
 use manager_operations::status;
 use manager_recovery::disaster_recovery::backups;
 use manager_recovery::disaster_recovery::restore::{RecoverOptions, recover_fleet, recover_into_new_store};
+use manager_recovery::{RecoveryError, journal};
 use serde_json::json;
 use tempfile::TempDir;
 
@@ -372,7 +373,7 @@ async fn recovery_refuses_what_it_cannot_restore(site: &mut Site) {
     let segment = objects(&target, "journal").pop().unwrap();
     let intact = fs::read(&segment).unwrap();
     fs::write(&segment, &intact[1..]).unwrap();
-    assert_matches!(recover(&target).await, Err(RecoveryError::Unreadable { .. }));
+    assert_matches!(recover(&target).await, Err(RecoveryError::Bucket(BucketError::Unreadable { .. })));
     fs::write(&segment, intact).unwrap();
 
     // The journal makes up for a damaged dump, and a fleet that was initialized by mistake hides nothing.

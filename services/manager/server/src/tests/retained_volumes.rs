@@ -11,8 +11,8 @@ use manager_core::config::ManagerConfig;
 use manager_core::mail::{MailConfig, MailDestination};
 use manager_db::sql;
 use manager_lifecycle::driver::drive;
-use manager_lifecycle::recovery::journal;
 use manager_operations::{cloud_sweep, retained_volumes};
+use manager_recovery::journal;
 use serde_json::{Value, json};
 
 use super::cloud::{CloudFleet, WAIT, volume_item};

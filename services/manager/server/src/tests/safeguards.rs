@@ -9,10 +9,10 @@ use manager_core::config::ManagerConfig;
 use manager_core::safeguards::{pruning_time, release_brake};
 use manager_db::sql;
 use manager_lifecycle::deletion::purge_expired;
-use manager_lifecycle::recovery::{journal, last_backup_at};
 use manager_lifecycle::{driver, observe};
 use manager_operations::clocks;
 use manager_recovery::disaster_recovery::backups::replace_lost_dump;
+use manager_recovery::{journal, last_backup_at};
 use serde_json::{Value, json};
 
 use super::recovery::{Site, bucket};

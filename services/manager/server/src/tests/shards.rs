@@ -13,8 +13,8 @@ use fleet_model::shard::ShardName;
 use fleet_pki::{BackupKeyWrapper, FleetKey, add_fleet_key};
 use manager_core::authority;
 use manager_core::config::ManagerConfig;
-use manager_lifecycle::recovery::RecoveryError;
-use manager_lifecycle::recovery::bucket::ManagerBucket;
+use manager_lifecycle::backup_store::BucketError;
+use manager_lifecycle::backup_store::bucket::ManagerBucket;
 use manager_operations::shards;
 use serde_json::{Value, json};
 use tonic::Code;
@@ -280,7 +280,7 @@ async fn a_handover_can_be_repeated_and_a_late_one_replaces_nothing() {
     // A cell cannot have the key of another cluster moved in place of this one's.
     fs::write(old.join("key"), config.fleet_key.wrap(ClusterId::generate(), &OLD_KEY).unwrap()).unwrap();
     let refused = store.prepare_handover(id, &from, &to).await;
-    assert_matches!(refused.err(), Some(RecoveryError::UnusableBackup { .. }));
+    assert_matches!(refused.err(), Some(BucketError::UnusableBackup { .. }));
 }
 
 #[tokio::test]

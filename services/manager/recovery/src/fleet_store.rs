@@ -3,7 +3,7 @@
 //! The first file that names a store chooses it. Later files may change its credentials and limits. Only an operator's
 //! command changes its location, because the backups must move along.
 //!
-//! Not here: that command (`backup_move` in `manager-recovery`).
+//! Not here: that command (`backup_move`).
 
 use base_clock::Timestamp;
 use fleet_model::fleet::BackupSettings;
@@ -11,21 +11,24 @@ use futures::future::BoxFuture;
 use manager_core::config::ManagerConfig;
 use manager_db::backup_store::BackupStoreRecord;
 use manager_db::{DbError, ManagerDb};
+use manager_lifecycle::LifecycleState;
+use manager_lifecycle::backup_store::{BackupStore, is_in_use, is_same_store};
+use manager_lifecycle::freshness::FreshnessState;
 
-use super::{RecoveryError, RecoveryState};
-use crate::LifecycleState;
+use crate::{RecoveryError, journal};
 
-/// Like [`RecoveryState::open`], and replaces the store in `config` if the fleet uses another one.
+/// Replays the journal if the database is behind it, and replaces the store in `config` if the fleet uses another one.
+/// Call it before anything else is read from the database.
 ///
 /// A manager that starts its own members is the fleet's only one, and its options decide.
 pub fn open<'a>(
     db: &'a ManagerDb,
     config: &'a mut ManagerConfig,
     now: Timestamp,
-) -> BoxFuture<'a, Result<RecoveryState, RecoveryError>> {
+) -> BoxFuture<'a, Result<(BackupStore, FreshnessState), RecoveryError>> {
     Box::pin(async move {
         // This comes first, because a database that was restored from before a move finds the move in the journal.
-        let configured = RecoveryState::open(db, config, now).await?;
+        let configured = journal::open(db, config, now).await?;
         if config.starts_members || db.authority().await?.is_none() {
             return Ok(configured);
         }
@@ -50,33 +53,21 @@ pub fn open<'a>(
         config.backup = Some(stored);
         config.backup_version_retention = None;
 
-        let mut adopted = RecoveryState::open(db, config, now).await?;
-        adopted.is_store_adopted = true;
-        Ok(adopted)
+        let (store, freshness) = journal::open(db, config, now).await?;
+        Ok((BackupStore { is_adopted: true, ..store }, freshness))
     })
-}
-
-fn is_same_store(first: Option<&BackupSettings>, second: Option<&BackupSettings>) -> bool {
-    first.map(BackupSettings::location) == second.map(BackupSettings::location)
-}
-
-/// Returns false if this manager must leave its store alone, because the backups are moving or the fleet has got another
-/// store since this manager started.
-pub fn is_in_use(state: &LifecycleState) -> bool {
-    let settings = state.settings();
-    !settings.is_moving_backups && is_same_store(settings.backup.as_ref(), state.config.backup.as_ref())
 }
 
 /// Returns true if the credentials in this manager's file are the ones that cells need.
 pub fn has_cell_credentials(state: &LifecycleState) -> bool {
     let needs_none = state.config.backup.as_ref().is_some_and(|store| store.url.starts_with("file:"));
-    is_in_use(state) && (needs_none || !state.recovery.is_store_adopted)
+    is_in_use(state) && (needs_none || !state.backup_store.is_adopted)
 }
 
 /// Records the store of a starting manager. If its own file names the store, a move has ended or was abandoned, and the
 /// backups continue. Returns true if the record has changed.
 pub async fn record(state: &LifecycleState) -> Result<bool, DbError> {
-    if state.recovery.is_store_adopted {
+    if state.backup_store.is_adopted {
         return Ok(false);
     }
 

@@ -26,7 +26,7 @@ use manager_db::journal::JournalEntry;
 use object_store::path::Path;
 use object_store::{ObjectStore, ObjectStoreExt, PutMode, UpdateVersion};
 
-use super::RecoveryError;
+use super::BucketError;
 use super::shard_prefixes::{KEY_OBJECT, cluster_prefix, object_path};
 
 /// Time limit for listing the dumps, which is the first call of every exchange. A manager starts this much later
@@ -99,7 +99,7 @@ pub struct ManagerBucket {
 
 impl ManagerBucket {
     /// Returns `None` if backups are not configured. It does not contact the store.
-    pub fn open(config: &ManagerConfig) -> Result<Option<ManagerBucket>, RecoveryError> {
+    pub fn open(config: &ManagerConfig) -> Result<Option<ManagerBucket>, BucketError> {
         let Some(settings) = &config.backup else { return Ok(None) };
         let open = |url: &str, credentials: &BTreeMap<String, String>| {
             let mut options = settings.options.clone();
@@ -138,24 +138,24 @@ impl ManagerBucket {
     }
 
     /// Checks that the credentials of each shard can list its prefix.
-    pub(super) async fn check_shards(&self) -> Result<(), RecoveryError> {
+    pub(super) async fn check_shards(&self) -> Result<(), BucketError> {
         // Cells list such names when they test the store, so their policy allows it.
         let unused = Path::from("write-check-0");
         for (shard, store) in &self.shard_stores {
             let mut objects = store.list(Some(&unused));
             let listed = tokio::time::timeout(LIST_TIMEOUT, objects.try_next()).await;
-            let listed = listed.map_err(|elapsed| RecoveryError::Shard(shard.clone(), elapsed.into()))?;
-            listed.map_err(|error| RecoveryError::Shard(shard.clone(), error.into()))?;
+            let listed = listed.map_err(|elapsed| BucketError::Shard(shard.clone(), elapsed.into()))?;
+            listed.map_err(|error| BucketError::Shard(shard.clone(), error.into()))?;
         }
         Ok(())
     }
 
     /// Lists the dumps of one fleet or of all, newest first.
-    pub async fn dumps(&self, fleet: Option<FleetId>) -> Result<Vec<DumpName>, RecoveryError> {
+    pub async fn dumps(&self, fleet: Option<FleetId>) -> Result<Vec<DumpName>, BucketError> {
         let objects = self.store()?.list(Some(&"manager/dumps".into())).try_collect::<Vec<_>>();
         let objects = tokio::time::timeout(LIST_TIMEOUT, objects).await;
-        let objects = objects.map_err(|elapsed| RecoveryError::Unreachable(elapsed.into()))?;
-        let objects = objects.map_err(|error| RecoveryError::Unreachable(error.into()))?;
+        let objects = objects.map_err(|elapsed| BucketError::Unreachable(elapsed.into()))?;
+        let objects = objects.map_err(|error| BucketError::Unreachable(error.into()))?;
         let mut dumps: Vec<DumpName> =
             objects.iter().filter_map(|object| DumpName::parse(&object.location)).collect();
         dumps.retain(|dump| fleet.is_none_or(|fleet| dump.fleet == fleet));
@@ -167,11 +167,11 @@ impl ManagerBucket {
     pub async fn first_readable(
         &self,
         dumps: &[DumpName],
-    ) -> Result<Option<(DumpName, Vec<u8>)>, RecoveryError> {
+    ) -> Result<Option<(DumpName, Vec<u8>)>, BucketError> {
         for dump in dumps {
             match self.get(&dump.path()).await {
                 Ok(bytes) => return Ok(Some((*dump, bytes))),
-                Err(RecoveryError::Unreadable { path }) => tracing::warn!(path, "failed to decrypt a dump"),
+                Err(BucketError::Unreadable { path }) => tracing::warn!(path, "failed to decrypt a dump"),
                 Err(error) => return Err(error),
             }
         }
@@ -183,13 +183,13 @@ impl ManagerBucket {
         fleet: FleetId,
         dump: &Dump,
         now: Timestamp,
-    ) -> Result<DumpName, RecoveryError> {
+    ) -> Result<DumpName, BucketError> {
         let name = DumpName { fleet, segment: dump.segment, created_at: now };
         self.put(&name.path(), &dump.bytes, PutMode::Overwrite).await.map(|()| name)
     }
 
     /// Lists the numbers of the segments after `segment`, in no particular order.
-    pub async fn segments_after(&self, fleet: FleetId, segment: i64) -> Result<Vec<i64>, RecoveryError> {
+    pub async fn segments_after(&self, fleet: FleetId, segment: i64) -> Result<Vec<i64>, BucketError> {
         let prefix: Path = format!("manager/journal/{fleet}").into();
         let objects = self.store()?.list_with_offset(Some(&prefix), &segment_path(fleet, segment));
         let numbers = objects.try_filter_map(|object| {
@@ -197,7 +197,7 @@ impl ManagerBucket {
             let number = object.location.filename().and_then(|name| name.parse::<i64>().ok());
             std::future::ready(Ok(number.filter(|number| *number > segment)))
         });
-        numbers.try_collect().await.map_err(|error| RecoveryError::Unreachable(error.into()))
+        numbers.try_collect().await.map_err(|error| BucketError::Unreachable(error.into()))
     }
 
     /// Returns the entries of all of `segments`.
@@ -205,29 +205,29 @@ impl ManagerBucket {
         &self,
         fleet: FleetId,
         segments: Vec<i64>,
-    ) -> Result<Vec<JournalEntry>, RecoveryError> {
+    ) -> Result<Vec<JournalEntry>, BucketError> {
         let read = |segment: i64| async move {
             let path = segment_path(fleet, segment);
             let entries = serde_json::from_slice::<Vec<JournalEntry>>(&self.get(&path).await?);
-            entries.map_err(|_| RecoveryError::Unreadable { path: path.to_string() })
+            entries.map_err(|_| BucketError::Unreadable { path: path.to_string() })
         };
         stream::iter(segments).map(read).buffer_unordered(MAX_CONCURRENT_REQUESTS).try_concat().await
     }
 
     /// Fails if the segment exists, so that two copies of a database cannot overwrite each other's changes.
-    pub(super) async fn put_segment(
+    pub async fn put_segment(
         &self,
         fleet: FleetId,
         segment: i64,
         entries: &[JournalEntry],
-    ) -> Result<(), RecoveryError> {
+    ) -> Result<(), BucketError> {
         // This cannot fail, because entries hold only strings and integers.
         let text = serde_json::to_vec(entries).unwrap_or_default();
         self.put(&segment_path(fleet, segment), &text, PutMode::Create).await
     }
 
     /// Deletes expired dumps, and the segments that even the oldest remaining dump contains.
-    pub async fn delete_expired(&self, fleet: FleetId, now: Timestamp) -> Result<(), RecoveryError> {
+    pub async fn delete_expired(&self, fleet: FleetId, now: Timestamp) -> Result<(), BucketError> {
         let (kept, expired) = partition_by_retention(self.dumps(Some(fleet)).await?, self.retention, now);
         self.delete(fleet, &kept, &expired).await
     }
@@ -239,7 +239,7 @@ impl ManagerBucket {
         fleet: FleetId,
         kept: &[DumpName],
         expired: &[DumpName],
-    ) -> Result<(), RecoveryError> {
+    ) -> Result<(), BucketError> {
         let oldest_segment = kept.last().map_or(0, |dump| dump.segment);
         let segments =
             self.segments_after(fleet, 0).await?.into_iter().filter(|segment| *segment <= oldest_segment);
@@ -248,7 +248,7 @@ impl ManagerBucket {
         let delete = |path: Path| async move {
             match self.store()?.delete(&path).await {
                 Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
-                Err(error) => Err(RecoveryError::Bucket(error)),
+                Err(error) => Err(BucketError::Request(error)),
             }
         };
         stream::iter(paths).map(Ok).try_for_each_concurrent(MAX_CONCURRENT_REQUESTS, delete).await
@@ -259,7 +259,7 @@ impl ManagerBucket {
     ///
     /// # Errors
     /// Returns the first error. One in the prefix of a shard does not keep the other shards from being finished.
-    pub fn rewrap_backup_keys(&self) -> BoxFuture<'_, Result<(), RecoveryError>> {
+    pub fn rewrap_backup_keys(&self) -> BoxFuture<'_, Result<(), BucketError>> {
         Box::pin(async move {
             let mut outcome = Ok(());
             for shard in self.stored_shards().await? {
@@ -270,20 +270,20 @@ impl ManagerBucket {
     }
 
     /// Returns the clusters that have a prefix in `shard`.
-    pub(super) async fn stored_clusters(&self, shard: &ShardName) -> Result<Vec<ClusterId>, RecoveryError> {
+    pub(super) async fn stored_clusters(&self, shard: &ShardName) -> Result<Vec<ClusterId>, BucketError> {
         let prefix = shard.backup_prefix().map(Path::from);
         let listing = self.store()?.list_with_delimiter(prefix.as_ref());
         let listed = tokio::time::timeout(SHARD_LIST_TIMEOUT, listing).await;
-        let listed = listed.map_err(|elapsed| RecoveryError::Shard(shard.clone(), elapsed.into()))?;
+        let listed = listed.map_err(|elapsed| BucketError::Shard(shard.clone(), elapsed.into()))?;
         let prefixes =
-            listed.map_err(|error| RecoveryError::Shard(shard.clone(), error.into()))?.common_prefixes;
+            listed.map_err(|error| BucketError::Shard(shard.clone(), error.into()))?.common_prefixes;
         Ok(prefixes.iter().filter_map(|prefix| prefix.filename()?.parse().ok()).collect())
     }
 
-    async fn rewrap_shard(&self, shard: &ShardName) -> Result<(), RecoveryError> {
+    async fn rewrap_shard(&self, shard: &ShardName) -> Result<(), BucketError> {
         let clusters = self.stored_clusters(shard).await?;
         let rewrap = |id: ClusterId| async move {
-            self.rewrap_backup_key(shard, id).await.map_err(|error| RecoveryError::Rewrap(id, error))
+            self.rewrap_backup_key(shard, id).await.map_err(|error| BucketError::Rewrap(id, error))
         };
         stream::iter(clusters).map(Ok).try_for_each_concurrent(MAX_CONCURRENT_REQUESTS, rewrap).await
     }
@@ -317,7 +317,7 @@ impl ManagerBucket {
     ///
     /// S3 names a version for each object of a bucket that has ever had versions. The soft delete of GCS and Azure
     /// leaves no such trace, and only credentials for the bucket's settings could read it.
-    pub async fn is_deletion_final(&self, url: &str, fleet: FleetId) -> Result<bool, RecoveryError> {
+    pub async fn is_deletion_final(&self, url: &str, fleet: FleetId) -> Result<bool, BucketError> {
         if !url.starts_with("s3:") {
             return Ok(base_object_store::directory_of(url).is_some());
         }
@@ -325,44 +325,39 @@ impl ManagerBucket {
         Ok(self.store()?.head(&dump.path()).await?.version.is_none())
     }
 
-    pub(super) fn set_suspended(&self, is_suspended: bool) {
+    pub fn set_suspended(&self, is_suspended: bool) {
         self.is_suspended.store(is_suspended, Ordering::SeqCst);
     }
 
     /// Returns the whole prefix of the fleet, unless this manager must not use it.
-    pub(super) fn store(&self) -> Result<&Arc<dyn ObjectStore>, RecoveryError> {
+    pub fn store(&self) -> Result<&Arc<dyn ObjectStore>, BucketError> {
         if self.is_suspended.load(Ordering::SeqCst) {
-            Err(RecoveryError::StoreNotInUse)
+            Err(BucketError::StoreNotInUse)
         } else {
             Ok(&self.store)
         }
     }
 
-    pub(super) fn store_for(&self, path: &Path) -> Result<&Arc<dyn ObjectStore>, RecoveryError> {
+    pub(super) fn store_for(&self, path: &Path) -> Result<&Arc<dyn ObjectStore>, BucketError> {
         let store = self.store()?;
         Ok(if DumpName::parse(path).is_some() { &self.dump_store } else { store })
     }
 
     /// The path is part of the key's purpose, so an object cannot be passed off as a newer one.
-    pub(super) async fn put(
-        &self,
-        path: &Path,
-        plaintext: &[u8],
-        mode: PutMode,
-    ) -> Result<(), RecoveryError> {
+    pub async fn put(&self, path: &Path, plaintext: &[u8], mode: PutMode) -> Result<(), BucketError> {
         let ciphertext = self.key.encrypt(path.as_ref(), plaintext);
         match self.store_for(path)?.put_opts(path, ciphertext.into(), mode.into()).await {
             Ok(_) => Ok(()),
-            Err(error) if is_full(&error) => Err(RecoveryError::BucketFull(error)),
+            Err(error) if is_full(&error) => Err(BucketError::Full(error)),
             Err(error) => Err(error.into()),
         }
     }
 
-    pub(super) async fn get(&self, path: &Path) -> Result<Vec<u8>, RecoveryError> {
+    pub async fn get(&self, path: &Path) -> Result<Vec<u8>, BucketError> {
         let ciphertext = self.store_for(path)?.get(path).await?.bytes().await?;
         self.key
             .decrypt(path.as_ref(), &ciphertext)
-            .map_err(|_| RecoveryError::Unreadable { path: path.to_string() })
+            .map_err(|_| BucketError::Unreadable { path: path.to_string() })
     }
 }
 
@@ -375,7 +370,7 @@ pub fn has_readable_dump<'a>(
     url: &'a str,
     options: &'a BTreeMap<String, String>,
     key: &'a FleetKey,
-) -> BoxFuture<'a, Result<bool, RecoveryError>> {
+) -> BoxFuture<'a, Result<bool, BucketError>> {
     Box::pin(async move {
         let store = base_object_store::open(url, options)?;
         let bucket = ManagerBucket {

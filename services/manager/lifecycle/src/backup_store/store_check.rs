@@ -21,7 +21,7 @@ const MIN_FAILURES: u32 = 2;
 
 /// The results of the latest checks.
 #[derive(Debug, Default)]
-pub(super) struct StoreHealth {
+pub struct StoreHealth {
     consecutive_failures: u32,
     /// The last error, during an outage.
     problem: Option<String>,
@@ -30,7 +30,7 @@ pub(super) struct StoreHealth {
 /// Never returns if the manager has a bucket.
 pub(crate) async fn run(state: Arc<LifecycleState>) {
     let mut interval = CHECK_INTERVAL;
-    while state.recovery.bucket.is_some() {
+    while state.backup_store.bucket.is_some() {
         tokio::time::sleep(interval).await;
         interval = if check(&state).await { CHECK_INTERVAL } else { RETRY_INTERVAL };
     }
@@ -38,7 +38,7 @@ pub(crate) async fn run(state: Arc<LifecycleState>) {
 
 /// Checks the store once and records the result. Returns false if the store has failed.
 pub async fn check(state: &LifecycleState) -> bool {
-    let (Some((bucket, fleet)), Some(settings)) = (&state.recovery.bucket, &state.config.backup) else {
+    let (Some((bucket, fleet)), Some(settings)) = (&state.backup_store.bucket, &state.config.backup) else {
         return true;
     };
     let outcome = match bucket.dumps(Some(*fleet)).await {
@@ -46,7 +46,7 @@ pub async fn check(state: &LifecycleState) -> bool {
         Err(error) => Err(error),
     };
 
-    let mut health = state.recovery.store_health.lock();
+    let mut health = state.backup_store.health.lock();
     let Err(error) = outcome else {
         if std::mem::take(&mut *health).problem.is_some() {
             tracing::info!(store = settings.url, "the backup store is available again");
@@ -68,15 +68,15 @@ pub async fn check(state: &LifecycleState) -> bool {
 /// Returns `None` if the fleet has no backup store.
 pub fn status(state: &LifecycleState) -> Option<BackupStoreStatus> {
     let url = state.settings().backup.as_ref()?.url.clone();
-    let unused = (!super::fleet_store::is_in_use(state)).then(|| super::STORE_NOT_IN_USE.to_owned());
+    let unused = (!super::is_in_use(state)).then(|| super::STORE_NOT_IN_USE.to_owned());
     Some(BackupStoreStatus {
         url,
-        problem: unused.or_else(|| state.recovery.store_health.lock().problem.clone()),
+        problem: unused.or_else(|| state.backup_store.health.lock().problem.clone()),
     })
 }
 
 /// Returns true if this manager cannot use the fleet's store because of its own file, while another manager may.
 pub(crate) fn is_misconfigured(state: &LifecycleState) -> bool {
-    let is_failing = state.recovery.store_health.lock().problem.is_some();
-    !super::fleet_store::is_in_use(state) || (state.recovery.is_store_adopted && is_failing)
+    let is_failing = state.backup_store.health.lock().problem.is_some();
+    !super::is_in_use(state) || (state.backup_store.is_adopted && is_failing)
 }

@@ -6,7 +6,7 @@
 //!
 //! Not here: the order of a move's steps (`shards` in `manager-operations`).
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use base_ids::ClusterId;
 use fleet_model::shard::{SHARDS_PREFIX, ShardName};
@@ -16,12 +16,12 @@ use futures::stream::{self, StreamExt, TryStreamExt};
 use object_store::path::Path;
 use object_store::{ObjectStore, ObjectStoreExt, PutMode, UpdateVersion};
 
-use super::RecoveryError;
+use super::BucketError;
 use super::bucket::ManagerBucket;
 
 /// These names are those of `store-backup`, on which a manager must not depend.
 pub(super) const KEY_OBJECT: &str = "key";
-pub(super) const MANIFEST_OBJECT: &str = "manifest";
+const MANIFEST_OBJECT: &str = "manifest";
 const AUDIT_HEAD_OBJECT: &str = "audit.head";
 const REPLACED_OBJECTS: [&str; 3] = [KEY_OBJECT, MANIFEST_OBJECT, AUDIT_HEAD_OBJECT];
 
@@ -36,6 +36,10 @@ const MAX_OBJECTS: usize = 1 << 20;
 
 /// Each copy holds one object in memory.
 const MAX_CONCURRENT_COPIES: usize = 4;
+
+/// Backups of each shard that a takeover watches, and those that it reads at once. Each costs two requests.
+const MAX_WATCHED_BACKUPS: usize = 256;
+const MAX_CONCURRENT_READS: usize = 32;
 
 struct StoredObject {
     /// Empty if the object is too large.
@@ -75,13 +79,13 @@ fn object_name<'a>(prefix: &Path, location: &'a Path) -> Option<&'a str> {
     is_valid.then_some(name)
 }
 
-fn unusable(prefix: &Path, problem: &'static str) -> RecoveryError {
-    RecoveryError::UnusableBackup { prefix: prefix.to_string(), problem }
+fn unusable(prefix: &Path, problem: &'static str) -> BucketError {
+    BucketError::UnusableBackup { prefix: prefix.to_string(), problem }
 }
 
 impl ManagerBucket {
     /// Returns the shards that have a prefix in the bucket, including those that are no longer configured.
-    pub(crate) async fn stored_shards(&self) -> Result<BTreeSet<ShardName>, RecoveryError> {
+    pub(crate) async fn stored_shards(&self) -> Result<BTreeSet<ShardName>, BucketError> {
         let prefixes = self.store()?.list_with_delimiter(Some(&SHARDS_PREFIX.into())).await?.common_prefixes;
         let shards = prefixes.iter().filter_map(|prefix| prefix.filename()?.parse::<ShardName>().ok());
         Ok(shards.chain([ShardName::default()]).collect())
@@ -93,7 +97,7 @@ impl ManagerBucket {
         id: ClusterId,
         from: &'a ShardName,
         to: &'a ShardName,
-    ) -> BoxFuture<'a, Result<(), RecoveryError>> {
+    ) -> BoxFuture<'a, Result<(), BucketError>> {
         Box::pin(
             async move { self.copy_missing(&cluster_prefix(from, id), self, &cluster_prefix(to, id)).await },
         )
@@ -105,7 +109,7 @@ impl ManagerBucket {
         id: ClusterId,
         shard: &'a ShardName,
         destination: &'a ManagerBucket,
-    ) -> BoxFuture<'a, Result<(), RecoveryError>> {
+    ) -> BoxFuture<'a, Result<(), BucketError>> {
         Box::pin(async move {
             // The first pass keeps the second one short, so that the manifest's objects do not expire meanwhile.
             let prefix = cluster_prefix(shard, id);
@@ -120,7 +124,7 @@ impl ManagerBucket {
     }
 
     /// Returns true if the store has no object at all.
-    pub async fn is_empty(&self) -> Result<bool, RecoveryError> {
+    pub async fn is_empty(&self) -> Result<bool, BucketError> {
         Ok(self.store()?.list(None).try_next().await?.is_none())
     }
 
@@ -129,7 +133,7 @@ impl ManagerBucket {
         source: &'a Path,
         destination: &'a ManagerBucket,
         target: &'a Path,
-    ) -> BoxFuture<'a, Result<(), RecoveryError>> {
+    ) -> BoxFuture<'a, Result<(), BucketError>> {
         Box::pin(async move {
             let copied = destination.list_sizes(target).await?;
             let mut missing = self.list_sizes(source).await?;
@@ -142,7 +146,7 @@ impl ManagerBucket {
                 if let Some(object) = self.read_object(source, &name).await? {
                     destination.store()?.put(&object_path(target, &name), object.content.into()).await?;
                 }
-                Ok::<(), RecoveryError>(())
+                Ok::<(), BucketError>(())
             };
             let names: Vec<String> = missing.into_keys().collect();
             stream::iter(names).map(Ok).try_for_each_concurrent(MAX_CONCURRENT_COPIES, copy).await
@@ -161,7 +165,7 @@ impl ManagerBucket {
         id: ClusterId,
         from: &'a ShardName,
         to: &'a ShardName,
-    ) -> BoxFuture<'a, Result<BackupHandover, RecoveryError>> {
+    ) -> BoxFuture<'a, Result<BackupHandover, BucketError>> {
         Box::pin(async move {
             let source = cluster_prefix(from, id);
             let target = cluster_prefix(to, id);
@@ -195,7 +199,7 @@ impl ManagerBucket {
                 .is_some_and(|extended| extended.key.len() > key.len() && extended.key.ends_with(&key))
             {
                 let wrapped = self.key.wrap_with_new_generation(id, &key);
-                let wrapped = wrapped.map_err(|error| RecoveryError::Rewrap(id, error))?;
+                let wrapped = wrapped.map_err(|error| BucketError::Rewrap(id, error))?;
                 handover.replace(object_path(&target, KEY_OBJECT), wrapped, copied_key);
             }
             if let Some(head) = head {
@@ -207,7 +211,7 @@ impl ManagerBucket {
     }
 
     /// Applies the changes in their order. After a failure, prepare them again.
-    pub fn commit_handover(&self, handover: BackupHandover) -> BoxFuture<'_, Result<(), RecoveryError>> {
+    pub fn commit_handover(&self, handover: BackupHandover) -> BoxFuture<'_, Result<(), BucketError>> {
         Box::pin(async move {
             for path in &handover.deletions {
                 self.delete_object(path).await?;
@@ -224,10 +228,41 @@ impl ManagerBucket {
         &'a self,
         id: ClusterId,
         shard: &'a ShardName,
-    ) -> BoxFuture<'a, Result<bool, RecoveryError>> {
+    ) -> BoxFuture<'a, Result<bool, BucketError>> {
         Box::pin(
             async move { Ok(self.read_object(&cluster_prefix(shard, id), MANIFEST_OBJECT).await?.is_some()) },
         )
+    }
+
+    /// Returns the versions of some clusters' manifests. They change while cells write backups.
+    pub fn manifest_versions(&self) -> BoxFuture<'_, Result<BTreeMap<Path, Option<String>>, BucketError>> {
+        Box::pin(async move {
+            let mut paths = Vec::new();
+            for shard in self.stored_shards().await? {
+                let parent = shard.backup_prefix().map(Path::from);
+                let prefixes = self.store()?.list_with_delimiter(parent.as_ref()).await?.common_prefixes;
+                let mut ids: Vec<ClusterId> =
+                    prefixes.iter().filter_map(|prefix| prefix.filename()?.parse().ok()).collect();
+                ids.sort_unstable();
+                ids.truncate(MAX_WATCHED_BACKUPS);
+                paths.extend(
+                    ids.into_iter().map(|id| object_path(&cluster_prefix(&shard, id), MANIFEST_OBJECT)),
+                );
+            }
+
+            let read = |path: Path| async move {
+                match self.store()?.head(&path).await {
+                    Ok(meta) => Ok((path, meta.e_tag)),
+                    Err(object_store::Error::NotFound { .. }) => Ok((path, None)),
+                    Err(error) => Err(BucketError::Request(error)),
+                }
+            };
+            let mut versions: BTreeMap<Path, Option<String>> =
+                stream::iter(paths).map(read).buffer_unordered(MAX_CONCURRENT_READS).try_collect().await?;
+            // SeaweedFS lists the prefix of a purged cluster for a while, and then removes it by itself.
+            versions.retain(|_, version| version.is_some());
+            Ok(versions)
+        })
     }
 
     /// Deletes the cluster's objects in one shard, starting with its key. Succeeds if there are none.
@@ -235,7 +270,7 @@ impl ManagerBucket {
         &'a self,
         id: ClusterId,
         shard: &'a ShardName,
-    ) -> BoxFuture<'a, Result<(), RecoveryError>> {
+    ) -> BoxFuture<'a, Result<(), BucketError>> {
         Box::pin(async move {
             let prefix = cluster_prefix(shard, id);
             self.delete_object(&object_path(&prefix, KEY_OBJECT)).await?;
@@ -247,14 +282,14 @@ impl ManagerBucket {
         })
     }
 
-    pub(super) async fn delete_object(&self, path: &Path) -> Result<(), RecoveryError> {
+    pub async fn delete_object(&self, path: &Path) -> Result<(), BucketError> {
         match self.store()?.delete(path).await {
             Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
             Err(error) => Err(error.into()),
         }
     }
 
-    async fn read_object(&self, prefix: &Path, name: &str) -> Result<Option<StoredObject>, RecoveryError> {
+    async fn read_object(&self, prefix: &Path, name: &str) -> Result<Option<StoredObject>, BucketError> {
         let path = object_path(prefix, name);
         let response = match self.store()?.get(&path).await {
             // A missing bucket causes the same status, but cannot be listed.
@@ -273,7 +308,7 @@ impl ManagerBucket {
     }
 
     /// Returns the size of each object below `prefix` that can be part of a backup.
-    async fn list_sizes(&self, prefix: &Path) -> Result<HashMap<String, u64>, RecoveryError> {
+    async fn list_sizes(&self, prefix: &Path) -> Result<HashMap<String, u64>, BucketError> {
         let mut objects = self.store()?.list(Some(prefix));
         let mut sizes = HashMap::new();
         let mut count = 0;

@@ -1,4 +1,4 @@
-//! Copies the journal to the bucket, notices when the database was restored, and replays what it has lost.
+//! Copies the journal to the bucket, and replays what a restored database has lost.
 //!
 //! Every manager runs this, because each must notice a restore. Concurrent uploads are harmless: segment numbers
 //! are taken from the database, and replaying an entry twice changes nothing.
@@ -6,7 +6,8 @@
 //! In a fleet without a bucket, a manager that was stopped notices a restore only if a cluster has changed since the
 //! dump.
 //!
-//! Not here: what the journal contains and how an entry is applied (`manager-db`).
+//! Not here: what the journal contains and how an entry is applied (`manager-db`), and waiting for the catch-up
+//! (`freshness` in `manager-lifecycle`).
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -15,13 +16,15 @@ use std::time::Duration;
 use base_clock::Timestamp;
 use base_ids::FleetId;
 use futures::future::BoxFuture;
-use manager_core::settings;
-use manager_db::journal::{self, JournalState};
-use manager_db::{DbError, ManagerDb, dump};
+use manager_core::config::ManagerConfig;
+use manager_core::{fleet_key, settings};
+use manager_db::{DbError, ManagerDb, dump, journal};
+use manager_lifecycle::backup_store::bucket::ManagerBucket;
+use manager_lifecycle::backup_store::{self, BackupStore, BucketError};
+use manager_lifecycle::freshness::{FreshnessState, is_failing, read_state, set_noticed_restore};
+use manager_lifecycle::{LifecycleState, cell_resync, routing};
 
-use super::bucket::ManagerBucket;
-use super::{RecoveryError, fleet_store};
-use crate::{LifecycleState, cell_resync, routing};
+use crate::RecoveryError;
 
 /// Interval between checks for changes. It bounds the journal's lag, and an idle check reads three index pages.
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
@@ -31,78 +34,41 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(3);
 /// Time that a response waits for its change to reach the bucket. A healthy bucket needs a fraction of it.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Time that a request waits while a restored database is brought up to date. It is below clients' timeouts.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(15);
-const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(100);
-
-/// The result of [`wait_until_current`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Freshness {
-    Current,
-    /// The database has just been brought up to date. Rows that were read before are outdated.
-    CaughtUp,
-    /// The database was restored, and has not been brought up to date yet.
-    Outdated,
-}
-
-/// Reads the journal's state. If the database has gone back in time, also returns the change count that it had.
-async fn read_state(state: &LifecycleState) -> Result<(JournalState, Option<i64>), DbError> {
-    // Load this first, so that a concurrent read of a newer count is not mistaken for a restore.
-    let max_count = state.recovery.max_change_count.load(Ordering::SeqCst);
-    let journal = state.db.journal_state().await?;
-    state.recovery.max_change_count.fetch_max(journal.change_count, Ordering::SeqCst);
-    Ok((journal, (journal.change_count < max_count).then_some(max_count)))
-}
-
-/// Checks that the database was not restored under this running manager, and waits for the catch-up if it was.
-pub async fn wait_until_current(state: &LifecycleState) -> Result<Freshness, DbError> {
-    let deadline = tokio::time::Instant::now() + CATCH_UP_TIMEOUT;
-    let mut freshness = Freshness::Current;
-    while read_state(state).await?.1.is_some() {
-        if tokio::time::Instant::now() > deadline {
-            return Ok(Freshness::Outdated);
+/// Opens the bucket of `config`, and replays the journal if the database is behind it.
+///
+/// An unreachable bucket does not fail it: the manager starts, and compares the two later.
+pub(crate) async fn open(
+    db: &ManagerDb,
+    config: &ManagerConfig,
+    now: Timestamp,
+) -> Result<(BackupStore, FreshnessState), RecoveryError> {
+    let bucket = ManagerBucket::open(config)?.zip(db.owner_id().await?);
+    let replayed = match &bucket {
+        Some((bucket, fleet)) => replay_missing(db, bucket, *fleet, now).await,
+        None => Ok(false),
+    };
+    let replayed = match replayed {
+        Err(RecoveryError::Bucket(error @ BucketError::Unreachable(_))) => {
+            tracing::warn!(error = %base_error::chain(&error), "failed to check the journal; will retry");
+            None
         }
-        if !is_failing(state) {
-            state.recovery.wake.notify_one();
-        }
-        freshness = Freshness::CaughtUp;
-        tokio::time::sleep(CATCH_UP_POLL_INTERVAL).await;
-    }
-    Ok(freshness)
+        replayed => Some(replayed?),
+    };
+    let freshness = FreshnessState::new(db.journal_state().await?.change_count, replayed, now);
+    Ok((BackupStore { bucket, ..BackupStore::default() }, freshness))
 }
 
-/// Returns false if the journal in the bucket may hold newer state of a row that was created at `created_at`.
-pub fn is_verified(state: &LifecycleState, created_at: Timestamp) -> bool {
-    state.recovery.is_verified.load(Ordering::SeqCst)
-        || created_at.as_second() >= state.recovery.started_at.as_second()
-}
-
-/// Returns true if the last attempt to read or write the journal has failed.
-pub fn is_failing(state: &LifecycleState) -> bool {
-    state.recovery.is_failing.load(Ordering::SeqCst)
-}
-
-/// Returns true if this manager has already reacted to a restore, by ending all sessions.
-pub(crate) fn has_noticed_restore(state: &LifecycleState) -> bool {
-    state.recovery.has_noticed_restore.load(Ordering::SeqCst)
-}
-
-pub(crate) fn set_noticed_restore(state: &LifecycleState) {
-    state.recovery.has_noticed_restore.store(true, Ordering::SeqCst);
-}
-
-/// Fails if the database was restored and has not been brought up to date. Its routes must not be published then.
-pub async fn check_current(state: &LifecycleState) -> Result<(), DbError> {
-    match read_state(state).await?.1 {
-        Some(_) => Err(DbError::Restoring),
-        None => Ok(()),
-    }
+/// Makes this manager use the active fleet key. Call it between reading the content of an object and writing it to the
+/// bucket. No object that follows a rotation's record then needs an older key.
+pub async fn use_active_key(state: &LifecycleState) -> Result<(), RecoveryError> {
+    let is_active = fleet_key::activate_recorded(&state.db, &state.config.fleet_key).await?;
+    if is_active { Ok(()) } else { Err(RecoveryError::MissingKey) }
 }
 
 /// Waits briefly until committed changes are in the bucket. It does not wait for a bucket that is failing.
 pub fn flush(state: &Arc<LifecycleState>) -> BoxFuture<'_, ()> {
     Box::pin(async move {
-        if state.recovery.bucket.is_none() || is_failing(state) {
+        if state.backup_store.bucket.is_none() || is_failing(state) {
             return;
         }
         let (shared, (done, finished)) = (state.clone(), tokio::sync::oneshot::channel::<()>());
@@ -118,11 +84,11 @@ pub fn flush(state: &Arc<LifecycleState>) -> BoxFuture<'_, ()> {
 /// Keeps the database and the journal in step. Never returns.
 pub(crate) async fn run(state: Arc<LifecycleState>) {
     loop {
-        if let Some((bucket, _)) = &state.recovery.bucket {
-            bucket.set_suspended(!fleet_store::is_in_use(&state));
+        if let Some((bucket, _)) = &state.backup_store.bucket {
+            bucket.set_suspended(!backup_store::is_in_use(&state));
         }
         let outcome = sync(&state).await;
-        let was_failing = state.recovery.is_failing.swap(outcome.is_err(), Ordering::SeqCst);
+        let was_failing = state.freshness.is_failing.swap(outcome.is_err(), Ordering::SeqCst);
         match &outcome {
             Err(error) if !was_failing => {
                 tracing::error!(error = %base_error::chain(error), "failed to update the journal; will retry");
@@ -131,28 +97,27 @@ pub(crate) async fn run(state: Arc<LifecycleState>) {
             _ => {}
         }
         let interval = if outcome.is_err() { RETRY_INTERVAL } else { SYNC_INTERVAL };
-        let _ = tokio::time::timeout(interval, state.recovery.wake.notified()).await;
+        let _ = tokio::time::timeout(interval, state.freshness.wake.notified()).await;
     }
 }
 
 /// Catches up after a restore, and then writes all pending changes to the bucket.
 pub fn sync(state: &LifecycleState) -> BoxFuture<'_, Result<(), RecoveryError>> {
     Box::pin(async move {
-        let recovery = &state.recovery;
         let db = &state.db;
-        let _guard = recovery.sync_lock.lock().await;
+        let _guard = state.freshness.sync_lock.lock().await;
         let (journal, lost_count) = read_state(state).await?;
         if let Some(count) = lost_count {
             db.check_not_restoring().await?;
-            if let Some((bucket, fleet)) = &recovery.bucket {
+            if let Some((bucket, fleet)) = &state.backup_store.bucket {
                 replay_missing(db, bucket, *fleet, state.now()).await?;
             }
             db.note_restore(state.now()).await?;
             reload_after_restore(state, count).await?;
-        } else if journal.pending_since.is_none() && recovery.is_verified.load(Ordering::SeqCst) {
+        } else if journal.pending_since.is_none() && state.freshness.is_verified.load(Ordering::SeqCst) {
             return Ok(());
         }
-        let Some((bucket, fleet)) = &recovery.bucket else {
+        let Some((bucket, fleet)) = &state.backup_store.bucket else {
             // Another manager has given the fleet a store since this one started, and needs the changes.
             if state.settings().backup.is_none() {
                 db.discard_changes().await?;
@@ -171,7 +136,7 @@ async fn upload_segment(
     fleet: FleetId,
 ) -> Result<bool, RecoveryError> {
     let db = &state.db;
-    let is_verified = &state.recovery.is_verified;
+    let is_verified = &state.freshness.is_verified;
     // Collecting comes first, so that the outbox stays short while the bucket is down.
     while db.collect_changes().await? {}
     let (journal, lost_count) = read_state(state).await?;
@@ -187,7 +152,7 @@ async fn upload_segment(
     } else if !entries.is_empty()
         && let Some(segment) = db.reserve_segment(journal.segment).await?
     {
-        super::use_active_key(state).await?;
+        use_active_key(state).await?;
         bucket.put_segment(fleet, segment, &entries).await?;
         db.mark_uploaded(&entries, segment).await?;
         return Ok(journal::is_full_batch(&entries));
@@ -207,7 +172,7 @@ async fn reload_after_restore(state: &LifecycleState, change_count: i64) -> Resu
 }
 
 /// Applies the part of the journal that the database lacks. Returns false if there is none.
-pub(super) async fn replay_missing(
+async fn replay_missing(
     db: &ManagerDb,
     bucket: &ManagerBucket,
     fleet: FleetId,
@@ -253,7 +218,7 @@ pub(super) async fn replay_missing(
 }
 
 /// Returns a warning if `segments` skip a number after `base`. It is no error, because a failed upload also skips one.
-pub fn describe_gaps(base: i64, segments: &[i64]) -> Option<String> {
+pub(crate) fn describe_gaps(base: i64, segments: &[i64]) -> Option<String> {
     let mut numbers = [&[base], segments].concat();
     numbers.sort_unstable();
     let gaps: Vec<String> = numbers

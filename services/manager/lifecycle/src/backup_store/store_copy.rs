@@ -12,7 +12,7 @@ use manager_core::secret;
 use object_store::path::Path;
 use object_store::{ObjectStore, ObjectStoreExt, PutPayload};
 
-use super::RecoveryError;
+use super::BucketError;
 use super::bucket::ManagerBucket;
 use super::shard_prefixes::cluster_prefix;
 
@@ -24,7 +24,7 @@ const IMMUTABLE_PREFIXES: [&str; 2] = ["manager/dumps/", "manager/journal/"];
 
 impl ManagerBucket {
     /// Returns true if `other` is another name for this store, such as after a change of the server's address.
-    pub async fn is_same_as(&self, other: &ManagerBucket) -> Result<bool, RecoveryError> {
+    pub async fn is_same_as(&self, other: &ManagerBucket) -> Result<bool, BucketError> {
         let path = Path::from(format!("write-check-{}", secret::random_hex::<8>()));
         other.store()?.put(&path, PutPayload::new()).await?;
         let found = self.store()?.head(&path).await;
@@ -37,14 +37,14 @@ impl ManagerBucket {
     }
 
     /// Copies the objects that never change. Members may write meanwhile. It shortens [`ManagerBucket::finish_copy`].
-    pub fn start_copy<'a>(&'a self, target: &'a ManagerBucket) -> BoxFuture<'a, Result<(), RecoveryError>> {
+    pub fn start_copy<'a>(&'a self, target: &'a ManagerBucket) -> BoxFuture<'a, Result<(), BucketError>> {
         Box::pin(async move {
             self.copy_manager_objects(target).await?;
             let copy = |(shard, id): (ShardName, ClusterId)| async move {
                 let prefix = cluster_prefix(&shard, id);
                 match self.copy_missing(&prefix, target, &prefix).await {
                     // The second pass reports it.
-                    Err(RecoveryError::UnusableBackup { .. }) => Ok(()),
+                    Err(BucketError::UnusableBackup { .. }) => Ok(()),
                     copied => copied,
                 }
             };
@@ -58,7 +58,7 @@ impl ManagerBucket {
     pub fn finish_copy<'a>(
         &'a self,
         target: &'a ManagerBucket,
-    ) -> BoxFuture<'a, Result<Vec<String>, RecoveryError>> {
+    ) -> BoxFuture<'a, Result<Vec<String>, BucketError>> {
         Box::pin(async move {
             self.copy_manager_objects(target).await?;
 
@@ -71,7 +71,7 @@ impl ManagerBucket {
             let copy = |(shard, id): (ShardName, ClusterId)| async move {
                 match self.export_backup(id, &shard, target).await {
                     // A hostile cell must not keep the other clusters' backups from moving.
-                    Err(RecoveryError::UnusableBackup { prefix, problem }) => {
+                    Err(BucketError::UnusableBackup { prefix, problem }) => {
                         Ok(vec![format!("the backup in {prefix}/ was not copied, because it {problem}")])
                     }
                     copied => copied.map(|()| Vec::new()),
@@ -81,7 +81,7 @@ impl ManagerBucket {
         })
     }
 
-    async fn stored_backups(&self) -> Result<BTreeSet<(ShardName, ClusterId)>, RecoveryError> {
+    async fn stored_backups(&self) -> Result<BTreeSet<(ShardName, ClusterId)>, BucketError> {
         let mut backups = BTreeSet::new();
         for shard in self.stored_shards().await? {
             backups.extend(self.stored_clusters(&shard).await?.into_iter().map(|id| (shard.clone(), id)));
@@ -90,7 +90,7 @@ impl ManagerBucket {
     }
 
     /// Also deletes the copies of objects that have expired.
-    async fn copy_manager_objects(&self, target: &ManagerBucket) -> Result<(), RecoveryError> {
+    async fn copy_manager_objects(&self, target: &ManagerBucket) -> Result<(), BucketError> {
         let mut copied = target.manager_object_sizes().await?;
         for (path, size) in self.manager_object_sizes().await? {
             let is_immutable = IMMUTABLE_PREFIXES.iter().any(|prefix| path.as_ref().starts_with(prefix));
@@ -110,7 +110,7 @@ impl ManagerBucket {
         Ok(())
     }
 
-    async fn manager_object_sizes(&self) -> Result<HashMap<Path, u64>, RecoveryError> {
+    async fn manager_object_sizes(&self) -> Result<HashMap<Path, u64>, BucketError> {
         let objects = self.store()?.list(Some(&"manager".into()));
         Ok(objects.map_ok(|object| (object.location, object.size)).try_collect().await?)
     }
