@@ -221,15 +221,10 @@ impl BackupService {
     ) -> Result<T, RestoreError> {
         let permit = permits.acquire(cluster).await;
         let cancel = CancellationToken::new();
-        let hold = store_backup::PruningHold {
-            is_paused: self.link.settings.borrow().is_brake_applied(),
-            unconfirmed_ms: self
-                .link
-                .clock
-                .unconfirmed()
-                .and_then(|amount| amount.as_millis().try_into().ok()),
-        };
-        let store = self.destination_for(cluster)?.store(cancel.clone()).with_hold(hold);
+        let unconfirmed_ms =
+            self.link.clock.unconfirmed().and_then(|amount| amount.as_millis().try_into().ok());
+        let store = self.destination_for(cluster)?.store(cancel.clone());
+        let store = store.with_pruning(Arc::new(self.link.clone()), unconfirmed_ms);
         let _cancel_on_drop = cancel.drop_guard();
         let task =
             self.jobs.share(cluster).spawn_essential("writing the backup or the audit log", move || {

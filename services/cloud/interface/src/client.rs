@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use base_brake::SharedBrake;
 use base_ids::ClusterId;
 use base_mtls::{MtlsError, TlsIdentity};
 use base_telemetry::TracedChannel;
@@ -49,8 +50,7 @@ pub struct RemoteProvider {
     client: Arc<Mutex<ProviderClient<TracedChannel<Channel>>>>,
     /// The key and the value of the scope or the claim, which every call carries.
     metadata: Option<(&'static str, BinaryMetadataValue)>,
-    /// Returns true while no resource may be deleted.
-    is_brake_applied: Arc<dyn Fn() -> bool + Send + Sync>,
+    brake: SharedBrake,
 }
 
 impl std::fmt::Debug for RemoteProvider {
@@ -63,28 +63,22 @@ impl RemoteProvider {
     /// Creates a client without connecting. The provider's certificate must have the DNS name `server_name`:
     /// the name of one enrolled provider, or [`TLS_NAME`] to accept any provider of the fleet.
     ///
+    /// While `brake` is applied, deletions fail with `Unavailable` and are not sent.
+    ///
     /// # Errors
     /// Fails if `server_name` is not a DNS name.
     pub fn new(
         address: SocketAddr,
         server_name: &str,
         identity: &TlsIdentity,
+        brake: SharedBrake,
     ) -> Result<RemoteProvider, MtlsError> {
         let channel = identity.channel(&address.to_string(), server_name, |endpoint| {
             endpoint.connect_timeout(CONNECT_TIMEOUT).timeout(CALL_TIMEOUT)
         })?;
         let client =
             ProviderClient::new(TracedChannel(channel)).max_decoding_message_size(MAX_RESPONSE_BYTES);
-        Ok(RemoteProvider {
-            client: Arc::new(Mutex::new(client)),
-            metadata: None,
-            is_brake_applied: Arc::new(|| false),
-        })
-    }
-
-    /// Returns a client whose deletions fail with `Unavailable`, and are not sent, while `is_applied` returns true.
-    pub fn with_brake(self, is_applied: impl Fn() -> bool + Send + Sync + 'static) -> RemoteProvider {
-        RemoteProvider { is_brake_applied: Arc::new(is_applied), ..self }
+        Ok(RemoteProvider { client: Arc::new(Mutex::new(client)), metadata: None, brake })
     }
 
     /// Sends all later calls of this client and its clones to the server of `target`.
@@ -117,11 +111,11 @@ impl RemoteProvider {
         RemoteProvider { metadata: Some((key, value)), ..self.clone() }
     }
 
-    fn check_brake(&self) -> Result<(), CloudError> {
-        match (self.is_brake_applied)() {
-            true => Err(CloudError::Unavailable("the fleet's operator has paused all deletion".to_owned())),
-            false => Ok(()),
-        }
+    /// Returns the client for a deletion. The permit is taken here, and not by the callers, because providers implement
+    /// the same trait and do not know the brake.
+    fn deleting_client(&self) -> Result<ProviderClient<TracedChannel<Channel>>, CloudError> {
+        let paused = || CloudError::Unavailable("the fleet's operator has paused all deletion".to_owned());
+        self.brake.deletion_permit().map(|_| self.client()).ok_or_else(paused)
     }
 
     fn client(&self) -> ProviderClient<TracedChannel<Channel>> {
@@ -173,9 +167,8 @@ impl CloudProvider for RemoteProvider {
     }
 
     async fn delete_machine(&self, cluster: ClusterId, id: &str) -> Result<(), CloudError> {
-        self.check_brake()?;
         let request = proto::DeleteMachineRequest { cluster_id: cluster.to_string(), id: id.to_owned() };
-        self.client().delete_machine(self.request(request)).await?;
+        self.deleting_client()?.delete_machine(self.request(request)).await?;
         Ok(())
     }
 
@@ -204,9 +197,8 @@ impl CloudProvider for RemoteProvider {
     }
 
     async fn delete_balancer(&self, cluster: ClusterId, id: &str) -> Result<(), CloudError> {
-        self.check_brake()?;
         let request = proto::DeleteLoadBalancerRequest { cluster_id: cluster.to_string(), id: id.to_owned() };
-        self.client().delete_load_balancer(self.request(request)).await?;
+        self.deleting_client()?.delete_load_balancer(self.request(request)).await?;
         Ok(())
     }
 
@@ -235,13 +227,12 @@ impl CloudProvider for RemoteProvider {
         kind: ResourceKind,
         id: &str,
     ) -> Result<(), CloudError> {
-        self.check_brake()?;
         let request = proto::DeleteResourceRequest {
             cluster_id: cluster.to_string(),
             kind_json: to_json(&kind),
             id: id.to_owned(),
         };
-        self.client().delete_resource(self.request(request)).await?;
+        self.deleting_client()?.delete_resource(self.request(request)).await?;
         Ok(())
     }
 
@@ -262,9 +253,8 @@ impl CloudProvider for RemoteProvider {
     }
 
     async fn delete_inventory_item(&self, item: &InventoryItem) -> Result<(), CloudError> {
-        self.check_brake()?;
         let request = self.request(proto::DeleteInventoryItemRequest { json: to_json(item) });
-        self.client().delete_inventory_item(request).await?;
+        self.deleting_client()?.delete_inventory_item(request).await?;
         Ok(())
     }
 }

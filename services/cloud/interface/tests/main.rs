@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use base_brake::TestBrake;
 use base_ids::{ClusterId, FleetMemberId, OrgId};
 use base_mtls::{TlsIdentity, member_dns_name};
 use base_net::pki::{Ca, CertificateAndKey, CertificateProfile, YEAR};
@@ -57,6 +58,10 @@ fn grant_for(cell: FleetMemberId) -> ClusterGrant {
     }
 }
 
+fn remote_provider(address: SocketAddr, server_name: &str, identity: &TlsIdentity) -> RemoteProvider {
+    RemoteProvider::new(address, server_name, identity, Arc::new(TestBrake::Released)).unwrap()
+}
+
 /// A provider that serves over gRPC, and the clients of a shared cell and of a manager.
 struct ServedProvider {
     fake: FakeProvider,
@@ -79,8 +84,8 @@ impl ServedProvider {
         serve(listener, server, fake.shared(), tasks);
 
         let cell = TlsIdentity::new(ca.cert_pem(), &issue(ca, "cell", cell_id)).unwrap();
-        let cell = RemoteProvider::new(address, TLS_NAME, &cell).unwrap();
-        let manager = RemoteProvider::new(address, TLS_NAME, &identity(ca, "manager")).unwrap();
+        let cell = remote_provider(address, TLS_NAME, &cell);
+        let manager = remote_provider(address, TLS_NAME, &identity(ca, "manager"));
         ServedProvider { fake, address, cell_id, cell, manager }
     }
 
@@ -152,18 +157,18 @@ async fn rejects_untrusted_callers_and_reports_unavailable_provider() {
     remote.describe().await.unwrap();
 
     let foreign = Ca::generate("fleet").unwrap();
-    let untrusted = RemoteProvider::new(address, TLS_NAME, &identity(&foreign, "cell")).unwrap();
+    let untrusted = remote_provider(address, TLS_NAME, &identity(&foreign, "cell"));
     let error = untrusted.describe().await.unwrap_err();
     assert_matches!(error, CloudError::Unavailable(_), "{error}");
     assert_eq!(fake.count(ProviderCall::Describe), 1);
 
-    let gateway = RemoteProvider::new(address, TLS_NAME, &identity(&ca, "gateway")).unwrap();
+    let gateway = remote_provider(address, TLS_NAME, &identity(&ca, "gateway"));
     let error = gateway.describe().await.unwrap_err();
     assert!(error.to_string().contains("only cells"), "{error}");
     assert_eq!(fake.count(ProviderCall::Describe), 1);
 
     let other_name = member_dns_name(TLS_NAME, FleetMemberId::generate());
-    let misdirected = RemoteProvider::new(address, &other_name, &identity(&ca, "cell")).unwrap();
+    let misdirected = remote_provider(address, &other_name, &identity(&ca, "cell"));
     assert_matches!(misdirected.describe().await, Err(CloudError::Unavailable(_)));
     assert_eq!(fake.count(ProviderCall::Describe), 1);
 
@@ -356,7 +361,7 @@ async fn provider_follows_its_identity_file() {
     served.cell.describe().await.unwrap();
 
     write_identity(&path, &new);
-    let new_cell = RemoteProvider::new(served.address, TLS_NAME, &identity(&new, "cell")).unwrap();
+    let new_cell = remote_provider(served.address, TLS_NAME, &identity(&new, "cell"));
     let wait = Wait::up_to(std::time::Duration::from_secs(30)).every_ms(50);
     wait.assert("the file is reloaded", async || new_cell.describe().await.is_ok()).await;
     served.cell.describe().await.unwrap_err();
@@ -544,10 +549,11 @@ async fn a_cell_needs_a_grant_for_each_snapshot_of_another_cluster() {
 #[tokio::test]
 async fn no_deletion_is_sent_while_the_brake_is_applied() {
     let tasks = TaskGroup::new();
-    let (_, served) = ServedProvider::new(&tasks).await;
+    let (ca, served) = ServedProvider::new(&tasks).await;
     let cluster = ClusterId::generate();
     served.set_grant(cluster, Some(grant_for(served.cell_id))).await;
-    let client = served.cell.clone().with_brake(|| true);
+    let cell = TlsIdentity::new(ca.cert_pem(), &issue(&ca, "cell", served.cell_id)).unwrap();
+    let client = RemoteProvider::new(served.address, TLS_NAME, &cell, Arc::new(TestBrake::Applied)).unwrap();
     let client = client.scoped(&CallScope::default()).unwrap_or_else(|| Arc::new(client));
 
     for outcome in [
@@ -559,7 +565,7 @@ async fn no_deletion_is_sent_while_the_brake_is_applied() {
     }
     assert_eq!(served.fake.count(ProviderCall::DeleteMachine), 0);
 
-    served.cell.clone().with_brake(|| false).delete_machine(cluster, "a").await.unwrap();
+    served.cell.delete_machine(cluster, "a").await.unwrap();
     assert_eq!(served.fake.count(ProviderCall::DeleteMachine), 1);
     tasks.stop(std::time::Duration::from_secs(5)).await;
 }

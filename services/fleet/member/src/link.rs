@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base_brake::BrakeSource;
 use base_mtls::TlsIdentity;
 use fleet_model::HostPort;
 use fleet_model::clock::FleetClock;
@@ -44,6 +45,12 @@ pub struct FleetLink {
     /// Shows the fleet's time, which arrives with each heartbeat.
     pub clock: Arc<FleetClock>,
     pub(crate) shared: Arc<LinkState>,
+}
+
+impl BrakeSource for FleetLink {
+    fn is_brake_applied(&self) -> bool {
+        self.settings.borrow().is_brake_applied()
+    }
 }
 
 pub(crate) struct LinkState {

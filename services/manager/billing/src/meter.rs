@@ -113,14 +113,15 @@ impl UsageMeter {
             }
 
             if next_clean_up <= Instant::now() {
-                let pruning_time = manager_core::safeguards::pruning_time(state);
-                let expired_at = pruning_time.and_then(|time| time.checked_sub(USAGE_RETENTION).ok());
-                let expired_at = expired_at.unwrap_or_default();
-                state.db.clean_up_usage(state.now(), expired_at).await?;
-                state.db.delete_record_gaps_before(expired_at).await?;
-                state.db.delete_final_charges_before(&crate::statement::month_of(expired_at)).await?;
-                crate::plans::lowering::end_former_backup_shares(state, pruning_time.unwrap_or_default())
-                    .await?;
+                state.db.repair_usage(state.now()).await?;
+                if let Some((time, permit)) = manager_core::safeguards::pruning_time(state) {
+                    let expired_at = time.checked_sub(USAGE_RETENTION).unwrap_or_default();
+                    state.db.delete_usage_before(expired_at, &permit).await?;
+                    state.db.delete_record_gaps_before(expired_at, &permit).await?;
+                    let month = crate::statement::month_of(expired_at);
+                    state.db.delete_final_charges_before(&month, &permit).await?;
+                    crate::plans::lowering::end_former_backup_shares(state, time, &permit).await?;
+                }
                 next_clean_up = Instant::now() + CLEAN_UP_INTERVAL;
 
                 // Autoscalers choose machine types by their prices.

@@ -33,6 +33,7 @@ pub mod validation;
 
 use std::sync::{Arc, OnceLock};
 
+use base_brake::BrakeSource;
 use base_clock::{SharedClock, Timestamp};
 use base_ids::Slug;
 use base_mtls::TlsIdentity;
@@ -77,6 +78,12 @@ pub struct CoreFields {
     pub lease: leases::BackgroundLease,
     /// An organization that belongs to the operator, who needs no grant for its clusters.
     pub own_organization: OnceLock<Slug>,
+}
+
+impl BrakeSource for CoreState {
+    fn is_brake_applied(&self) -> bool {
+        self.settings().is_brake_applied()
+    }
 }
 
 impl CoreState {

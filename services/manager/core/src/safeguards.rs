@@ -2,6 +2,7 @@
 //!
 //! Not here: the meaning of both (`fleet_model::safeguards`).
 
+use base_brake::{BrakeSource, DeletionPermit};
 use base_clock::Timestamp;
 use fleet_model::merge_patch;
 use fleet_model::safeguards::{
@@ -74,16 +75,13 @@ pub fn patch<'a>(
 }
 
 /// Refuses a request that destroys data with `Conflict` while the brake is applied.
-pub fn check_brake(state: &CoreState) -> Result<(), ApiError> {
-    match state.settings().is_brake_applied() {
-        true => Err(ApiError::Conflict(format!("{BRAKE_MESSAGE}; try again later"))),
-        false => Ok(()),
-    }
+pub fn check_brake(state: &CoreState) -> Result<DeletionPermit<'_>, ApiError> {
+    state.deletion_permit().ok_or_else(|| ApiError::Conflict(format!("{BRAKE_MESSAGE}; try again later")))
 }
 
 /// Returns the time by which expired data may be deleted, or `None` while the brake is applied.
-pub fn pruning_time(state: &CoreState) -> Option<Timestamp> {
-    (!state.settings().is_brake_applied()).then(|| state.time.clock.confirmed_time())
+pub fn pruning_time(state: &CoreState) -> Option<(Timestamp, DeletionPermit<'_>)> {
+    state.deletion_permit().map(|permit| (state.time.clock.confirmed_time(), permit))
 }
 
 async fn update(

@@ -1,5 +1,6 @@
 //! Queries for the management audit log, and for the progress of clusters' audit sinks.
 
+use base_brake::DeletionPermit;
 use base_clock::Timestamp;
 use base_ids::{ClusterId, OrgId};
 use fleet_model::EmailAddress;
@@ -152,18 +153,22 @@ impl ManagerDb {
     }
 
     /// Deletes the events that are too old or too many.
-    pub async fn delete_old_audit_events(&self, now: Timestamp) -> Result<(), DbError> {
+    pub async fn delete_old_audit_events(
+        &self,
+        now: Timestamp,
+        permit: &DeletionPermit<'_>,
+    ) -> Result<(), DbError> {
         self.run(
             sql("DELETE FROM audit_events WHERE created_ms < $1").bind(now.as_millisecond() - RETENTION_MS),
         )
         .await?;
-        self.trim_audit_events(MAX_EVENTS_PER_ORGANIZATION).await
+        self.trim_audit_events(MAX_EVENTS_PER_ORGANIZATION, permit).await
     }
 
     /// Reduces each organization's changes to `limit`, and its refusals to a tenth of that. Issued cluster tokens keep
     /// at most half of a full log, so that they cannot displace the record of changes. The events without an
     /// organization have the same limits, except for the changes of operators.
-    pub async fn trim_audit_events(&self, limit: i64) -> Result<(), DbError> {
+    pub async fn trim_audit_events(&self, limit: i64, _: &DeletionPermit<'_>) -> Result<(), DbError> {
         let refusal_limit = limit / REFUSAL_LIMIT_DIVISOR;
         let select = sql("SELECT organization_id FROM audit_events
              WHERE organization_id IS NOT NULL AND refusal_source IS NOT NULL

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use base_brake::DeletionPermit;
 use base_clock::Timestamp;
 use base_ids::{ClusterId, OrgId};
 use fleet_model::shard::ShardName;
@@ -552,7 +553,12 @@ impl ManagerDb {
 
     /// Atomically deletes the rows of a cluster that no cell hosts any more and stores its receipt. Does
     /// nothing if another manager has already done so.
-    pub async fn finish_cluster_deletion(&self, row: &ClusterRow, receipt: &Receipt) -> Result<(), DbError> {
+    pub async fn finish_cluster_deletion(
+        &self,
+        row: &ClusterRow,
+        receipt: &Receipt,
+        _: &DeletionPermit<'_>,
+    ) -> Result<(), DbError> {
         let id = row.cluster.id;
         let mut tx = self.begin().await?;
         // Lock the cluster's row first, as every other writer does.

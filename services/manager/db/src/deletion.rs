@@ -6,13 +6,23 @@
 //!
 //! Not here: the last step of a purge (`ManagerDb::finish_cluster_deletion`).
 
+use base_brake::DeletionPermit;
 use base_clock::Timestamp;
 use base_ids::{ClusterId, OrgId, Slug};
-use fleet_model::{ClusterState, Operation, OperationKind, ReceiptResource, Retention};
+use fleet_model::{Operation, OperationKind, ReceiptResource, Retention};
 
 use super::clusters::{ClusterRow, IdRow};
 use super::operations::{OperationRow, insert_operation};
 use super::{CountRow, DbError, ManagerDb, SqlStatement, sql, to_json};
+
+/// The fate of a deleted cluster's data.
+#[derive(Debug)]
+pub enum DeletionMode<'a> {
+    Retain(Retention),
+    Purge(DeletionPermit<'a>),
+    /// Purges a cluster that never became ready. It has nothing to keep, so only the later steps wait for the brake.
+    CancelCreation,
+}
 
 /// Returns the `name` column of a deleted cluster. It is a valid name in the form of an ID, which tenants cannot
 /// choose, so it never conflicts with another cluster.
@@ -34,15 +44,16 @@ impl ManagerDb {
         Ok(self.one::<CountRow>(count).await?.map_or(0, |count| count.0))
     }
 
-    /// Starts deleting a cluster with `operation`, and cancels its other operations. The cluster is purged if
-    /// `retention` is `None`. Returns false if its row has changed since `observed` was read.
+    /// Starts deleting a cluster with `operation`, and cancels its other operations. Returns false if its row has
+    /// changed since `observed` was read.
     pub async fn delete_cluster(
         &self,
         observed: &ClusterRow,
-        retention: Option<Retention>,
+        mode: DeletionMode<'_>,
         operation: &OperationRow,
     ) -> Result<bool, DbError> {
         let id = observed.cluster.id;
+        let retention = if let DeletionMode::Retain(retention) = mode { Some(retention) } else { None };
         let claim = match retention {
             Some(retention) => sql("UPDATE clusters SET deleted_name = name, name = $3, deleted_ms = $4,
                      purge_ms = $5, stopping = 1, generation = generation + 1
@@ -56,7 +67,7 @@ impl ManagerDb {
                      WHERE id = $1 AND generation = $2 AND state = $3")
             .bind(id)
             .bind(observed.generation)
-            .bind(if observed.cluster.state == ClusterState::Creating { "creating" } else { "ready" }),
+            .bind(if matches!(mode, DeletionMode::CancelCreation) { "creating" } else { "ready" }),
         };
 
         let mut tx = self.begin().await?;

@@ -96,6 +96,7 @@ pub use cloud::ClusterHostsRow;
 pub use cluster_access::DirectivesRow;
 pub use clusters::ClusterRow;
 pub use confirmation::{ConfirmationScope, PendingReplicaRow};
+pub use deletion::DeletionMode;
 pub use descriptors::{Adoption, ClusterDescriptor};
 pub use documents::{Document, DocumentOwner};
 pub use fleet_keys::{ManagerFleetKeys, RawDocument};

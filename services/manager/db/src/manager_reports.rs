@@ -1,6 +1,7 @@
 //! Queries for the reports through which managers share what they observe. Each manager's health report is one row, so
 //! the number of writes does not grow with the fleet's members.
 
+use base_brake::DeletionPermit;
 use base_ids::FleetMemberId;
 
 use super::{DbError, ManagerDb, from_row, sql};
@@ -33,7 +34,7 @@ impl ManagerDb {
     }
 
     /// Deletes the reports of managers that have left the fleet.
-    pub async fn delete_orphaned_manager_reports(&self) -> Result<(), DbError> {
+    pub async fn delete_orphaned_manager_reports(&self, _: &DeletionPermit<'_>) -> Result<(), DbError> {
         let delete =
             sql("DELETE FROM manager_reports WHERE manager_id NOT IN (SELECT id FROM fleet_members)");
         self.run(delete).await.map(drop)

@@ -8,6 +8,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 
+use base_brake::DeletionPermit;
 use base_clock::Timestamp;
 use base_ids::{ClusterId, OrgId};
 use fleet_model::ReceiptResource;
@@ -408,9 +409,9 @@ impl ManagerDb {
         tx.commit().await
     }
 
-    /// Deletes the intervals that ended before `expired_at`. After a restore of the database, it also ends those whose
-    /// cluster or retained volume is gone, and starts those that retained volumes lack.
-    pub async fn clean_up_usage(&self, now: Timestamp, expired_at: Timestamp) -> Result<(), DbError> {
+    /// After a restore of the database, ends the intervals whose cluster or retained volume is gone, and starts those
+    /// that retained volumes lack.
+    pub async fn repair_usage(&self, now: Timestamp) -> Result<(), DbError> {
         let end = sql(concat!(
             "UPDATE usage_intervals SET end_ms =
                  COALESCE((SELECT r.deleted_ms FROM receipts r WHERE r.cluster_id = usage_intervals.cluster_id), $1)
@@ -421,7 +422,11 @@ impl ManagerDb {
             ")"
         ));
         self.run(end.bind(now)).await?;
-        self.run(retained_volumes::start_metering(None)).await?;
-        self.run(sql("DELETE FROM usage_intervals WHERE end_ms < $1").bind(expired_at)).await.map(drop)
+        self.run(retained_volumes::start_metering(None)).await.map(drop)
+    }
+
+    /// Deletes the intervals that ended before `time`.
+    pub async fn delete_usage_before(&self, time: Timestamp, _: &DeletionPermit<'_>) -> Result<(), DbError> {
+        self.run(sql("DELETE FROM usage_intervals WHERE end_ms < $1").bind(time)).await.map(drop)
     }
 }

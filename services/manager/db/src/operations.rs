@@ -1,5 +1,6 @@
 //! Queries for operations: their start, progress and outcome.
 
+use base_brake::DeletionPermit;
 use base_clock::Timestamp;
 use base_ids::{ClusterId, NodePoolId, OperationId, OrgId};
 use base_telemetry::TraceParent;
@@ -273,7 +274,11 @@ impl ManagerDb {
     }
 
     /// Deletes the operations that finished before `before`.
-    pub async fn delete_old_operations(&self, before: Timestamp) -> Result<(), DbError> {
+    pub async fn delete_old_operations(
+        &self,
+        before: Timestamp,
+        _: &DeletionPermit<'_>,
+    ) -> Result<(), DbError> {
         self.run(sql("DELETE FROM operations WHERE state <> 'running' AND finished_ms < $1").bind(before))
             .await?;
         Ok(())

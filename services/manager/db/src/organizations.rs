@@ -1,5 +1,6 @@
 //! Queries for organizations.
 
+use base_brake::DeletionPermit;
 use base_ids::{OrgId, Slug};
 use fleet_model::Organization;
 use fleet_model::billing::StatementLine;
@@ -79,7 +80,11 @@ impl ManagerDb {
     }
 
     /// Deletes the charges of deleted organizations in the months before `month`.
-    pub async fn delete_final_charges_before(&self, month: &str) -> Result<(), DbError> {
+    pub async fn delete_final_charges_before(
+        &self,
+        month: &str,
+        _: &DeletionPermit<'_>,
+    ) -> Result<(), DbError> {
         let delete = sql("DELETE FROM documents WHERE kind = $1 AND title < $2");
         self.run(delete.bind(FinalCharges::KIND).bind(month)).await.map(drop)
     }

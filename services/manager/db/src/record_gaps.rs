@@ -3,6 +3,7 @@
 //! An outage of the managers is an incident, which is kept for as long as usage. A restore of the database is a
 //! document, so that it survives the next restore.
 
+use base_brake::DeletionPermit;
 use base_clock::Timestamp;
 use fleet_model::incident::{IncidentCause, RecordGap, RecordGapCause};
 use serde::{Deserialize, Serialize};
@@ -77,7 +78,11 @@ impl ManagerDb {
         Ok(gaps)
     }
 
-    pub async fn delete_record_gaps_before(&self, time: Timestamp) -> Result<(), DbError> {
+    pub async fn delete_record_gaps_before(
+        &self,
+        time: Timestamp,
+        _: &DeletionPermit<'_>,
+    ) -> Result<(), DbError> {
         let outages =
             sql("DELETE FROM incidents WHERE cause IN ('ManagersDown', 'FleetDown') AND ended_ms < $1");
         self.run(outages.bind(time)).await?;

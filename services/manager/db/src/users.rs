@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use base_brake::DeletionPermit;
 use base_clock::Timestamp;
 use base_ids::UserId;
 use fleet_model::accounts::StaffRole;
@@ -180,7 +181,12 @@ impl ManagerDb {
 
     /// Deletes rows that expired before `now`, stored responses older than `responses_before`, and users
     /// without a password or membership.
-    pub async fn delete_expired(&self, now: Timestamp, responses_before: Timestamp) -> Result<u64, DbError> {
+    pub async fn delete_expired(
+        &self,
+        now: Timestamp,
+        responses_before: Timestamp,
+        _: &DeletionPermit<'_>,
+    ) -> Result<u64, DbError> {
         let mut deleted = self.run(sql("DELETE FROM sessions WHERE expires_ms <= $1").bind(now)).await?;
         deleted += self.run(sql("DELETE FROM invitations WHERE expires_ms <= $1").bind(now)).await?;
         deleted +=

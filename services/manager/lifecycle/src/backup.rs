@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use base_brake::DeletionPermit;
 use base_ids::{CellId, ClusterId};
 use fleet_model::Cluster;
 use fleet_model::backup::{
@@ -68,8 +69,12 @@ pub(crate) async fn fill_fork(state: &LifecycleState, row: &ClusterRow) -> Resul
 
 /// Deletes the cluster's backup. Call it only when no replica is left that could write to it. Returns false
 /// if backups are disabled.
-pub(crate) async fn destroy(state: &LifecycleState, row: &ClusterRow) -> Result<bool, DriveError> {
-    let by_cell = destroy_on_cell(state, &row.cluster).await;
+pub(crate) async fn destroy(
+    state: &LifecycleState,
+    row: &ClusterRow,
+    permit: &DeletionPermit<'_>,
+) -> Result<bool, DriveError> {
+    let by_cell = destroy_on_cell(state, &row.cluster, permit).await;
     let has_moved = state.db.organization_shard(row.organization_id).await?.has_moved;
     let has_shards = has_moved || !row.shard.is_default() || !state.config.shards.is_empty();
     let by_cell = if has_shards && state.backup_store.bucket.is_some() { true } else { by_cell? };
@@ -77,8 +82,8 @@ pub(crate) async fn destroy(state: &LifecycleState, row: &ClusterRow) -> Result<
 
     // A cell reaches only the prefix of its own shard, and may be hostile. That shard may also have no cell left.
     let deleted = match has_moved {
-        true => delete_in_all_shards(bucket, row.cluster.id).await,
-        false => bucket.delete_backup(row.cluster.id, &row.shard).await,
+        true => delete_in_all_shards(bucket, row.cluster.id, permit).await,
+        false => bucket.delete_backup(row.cluster.id, &row.shard, permit).await,
     };
     deleted.map(|()| by_cell).map_err(|error| store_failure(row, &error))
 }
@@ -115,15 +120,23 @@ pub async fn unchecked_copies(state: &LifecycleState, row: &ClusterRow) -> Resul
 
 /// Also covers the partial copies of a move that was reversed. An error in one shard does not spare the others.
 /// An old cell that has returned may have written to its prefix again, and those objects are deleted too.
-async fn delete_in_all_shards(bucket: &ManagerBucket, id: ClusterId) -> Result<(), BucketError> {
+async fn delete_in_all_shards(
+    bucket: &ManagerBucket,
+    id: ClusterId,
+    permit: &DeletionPermit<'_>,
+) -> Result<(), BucketError> {
     let mut outcome = Ok(());
     for shard in bucket.stored_shards().await? {
-        outcome = outcome.and(bucket.delete_backup(id, &shard).await);
+        outcome = outcome.and(bucket.delete_backup(id, &shard, permit).await);
     }
     outcome
 }
 
-async fn destroy_on_cell(state: &LifecycleState, cluster: &Cluster) -> Result<bool, DriveError> {
+async fn destroy_on_cell(
+    state: &LifecycleState,
+    cluster: &Cluster,
+    _: &DeletionPermit<'_>,
+) -> Result<bool, DriveError> {
     // A dedicated cell has forgotten the cluster by now, and is not trusted to confirm a deletion.
     let mut on_shared_cells = cluster.clone();
     on_shared_cells.cells.retain(|cell| !state.observed.is_dedicated(*cell));

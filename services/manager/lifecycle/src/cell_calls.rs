@@ -6,6 +6,7 @@
 //!
 //! Not here: which cells host the cluster (`db`), and when to call them (`driver`, `http`).
 
+use base_brake::DeletionPermit;
 use base_ids::CellId;
 use fleet_model::usage::ClusterUsage;
 use fleet_model::{Cluster, ClusterQuery};
@@ -124,7 +125,11 @@ pub async fn assign_one(
 }
 
 /// Removes the cluster from all of its cells. `Ok` means that all of them have deleted its data.
-pub(crate) async fn remove(state: &LifecycleState, cluster: &Cluster) -> Result<(), DriveError> {
+pub(crate) async fn remove(
+    state: &LifecycleState,
+    cluster: &Cluster,
+    _: &DeletionPermit<'_>,
+) -> Result<(), DriveError> {
     let cells = cells(state, cluster).await?;
     let call = |mut client: CellClient<CellChannel>| async move {
         client.remove_cluster(RemoveClusterRequest { cluster_id: cluster.id.to_string() }).await

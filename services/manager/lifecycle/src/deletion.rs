@@ -9,6 +9,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use base_brake::{BrakeSource, DeletionPermit};
 use base_clock::Timestamp;
 use base_ids::{ClusterId, OrgId, Slug};
 use fleet_model::{Cluster, ClusterState, Operation, OperationKind, ProblemType, Retention};
@@ -18,7 +19,7 @@ use futures::stream::{self, StreamExt};
 use manager_core::problem::{ApiError, FieldErrors, MAX_PATCH_ATTEMPTS, concurrent_modification};
 use manager_core::safeguards::check_brake;
 use manager_core::validation::check_name;
-use manager_db::{ClusterRow, DbError};
+use manager_db::{ClusterRow, DbError, DeletionMode};
 
 use crate::driver::{DriveError, MAX_CONCURRENT_DELETIONS, drive_soon};
 use crate::operations::new_operation;
@@ -100,11 +101,12 @@ pub fn delete(
         let period = retention_period(state);
         for _ in 0..MAX_PATCH_ATTEMPTS {
             let row = state.db.cluster_row(id).await?.ok_or(ApiError::NotFound("cluster"))?;
-            let retention = match decide(&row.cluster, request, period) {
-                DeletionAction::Retain => Some(retention_from(state.now(), period)),
-                // A cluster that never became ready has nothing to keep. Its purge waits for the brake's release.
-                DeletionAction::Purge if row.cluster.state == ClusterState::Creating => None,
-                DeletionAction::Purge => check_brake(state).map(|()| None)?,
+            let mode = match decide(&row.cluster, request, period) {
+                DeletionAction::Retain => DeletionMode::Retain(retention_from(state.now(), period)),
+                DeletionAction::Purge if row.cluster.state == ClusterState::Creating => {
+                    DeletionMode::CancelCreation
+                }
+                DeletionAction::Purge => DeletionMode::Purge(check_brake(state)?),
                 DeletionAction::Join => {
                     return state.db.running_deletion(id).await?.ok_or(ApiError::NotFound("cluster"));
                 }
@@ -113,12 +115,21 @@ pub fn delete(
                     return Err(ApiError::Typed(problem_type, reason.to_owned()));
                 }
             };
-            if let Some(operation) = start(state, &row, retention).await? {
+            if let Some(operation) = start(state, &row, mode).await? {
                 return Ok(operation);
             }
         }
         Err(concurrent_modification())
     })
+}
+
+/// Starts a deletion that no person has requested. The brake pauses it, because the machines cannot be recovered.
+pub(crate) async fn delete_unattended(
+    state: &Arc<LifecycleState>,
+    id: ClusterId,
+    _: &DeletionPermit<'_>,
+) -> Result<Operation, ApiError> {
+    delete(state, id, DeletionRequest::Delete).await
 }
 
 /// Returns the retention that [`delete`] would give the cluster at `deleted_at`, or `None` if it would purge it.
@@ -154,12 +165,12 @@ fn retention_from(deleted_at: Timestamp, period: Duration) -> Retention {
 async fn start(
     state: &Arc<LifecycleState>,
     row: &ClusterRow,
-    retention: Option<Retention>,
+    mode: DeletionMode<'_>,
 ) -> Result<Option<Operation>, DbError> {
     let id = row.cluster.id;
     let organization = row.organization_id;
     let deletion = new_operation(state, organization, OperationKind::ClusterDelete, &row.cluster);
-    if !state.db.delete_cluster(row, retention, &deletion).await? {
+    if !state.db.delete_cluster(row, mode, &deletion).await? {
         return Ok(None);
     }
     state.changes.notify();
@@ -267,10 +278,11 @@ async fn purge_if_expired(state: &Arc<LifecycleState>, id: ClusterId) -> Result<
         .cluster
         .retention
         .is_some_and(|retention| state.time.has_ended(retention.deleted_at, retention.purge_at));
-    if !is_expired || state.settings().is_brake_applied() || !cells_confirm(state, &row).await? {
+    let Some(permit) = state.deletion_permit() else { return Ok(()) };
+    if !is_expired || !cells_confirm(state, &row).await? {
         return Ok(());
     }
-    if start(state, &row, None).await?.is_some() {
+    if start(state, &row, DeletionMode::Purge(permit)).await?.is_some() {
         tracing::info!(cluster = %id, "the retention period has ended; purging the cluster");
     }
     Ok(())

@@ -11,6 +11,7 @@
 use std::pin::pin;
 use std::sync::Arc;
 
+use base_brake::{BrakeSource, DeletionPermit};
 use base_clock::Timestamp;
 use base_ids::{CellId, ClusterId, Slug};
 use fleet_model::cloud::RetainedVolume;
@@ -113,11 +114,11 @@ async fn run_steps(state: &LifecycleState, id: ClusterId) -> Result<(), DriveErr
             ClusterStep::Assign if row.cluster.cells.is_empty() => return Ok(()),
             ClusterStep::Assign => assign(state, &row).await,
             ClusterStep::Retain => retain(state, &row).await,
-            ClusterStep::Drain | ClusterStep::Remove if state.settings().is_brake_applied() => {
-                wait_for_brake(state, id).await
-            }
-            ClusterStep::Drain => drain(state, &row).await,
-            ClusterStep::Remove => remove(state, &row).await,
+            ClusterStep::Drain | ClusterStep::Remove => match state.deletion_permit() {
+                None => wait_for_brake(state, id).await,
+                Some(permit) if matches!(step, ClusterStep::Drain) => drain(state, &row, &permit).await,
+                Some(permit) => remove(state, &row, &permit).await,
+            },
         };
         state.changes.notify();
 
@@ -274,7 +275,11 @@ async fn wait_for_brake(state: &LifecycleState, id: ClusterId) -> Result<bool, D
 }
 
 /// Drains a cluster that is being purged.
-async fn drain(state: &LifecycleState, row: &ClusterRow) -> Result<bool, DriveError> {
+async fn drain(
+    state: &LifecycleState,
+    row: &ClusterRow,
+    permit: &DeletionPermit<'_>,
+) -> Result<bool, DriveError> {
     let id = row.cluster.id;
     match request_drain(state, row, 0).await? {
         DrainOutcome::Waiting | DrainOutcome::StorageRemains => return Ok(false),
@@ -284,7 +289,7 @@ async fn drain(state: &LifecycleState, row: &ClusterRow) -> Result<bool, DriveEr
             state.db.update_cluster_operation(id, OperationKind::ClusterDelete, &progress).await?;
         }
         // The receipt records that the cluster was not drained.
-        DrainOutcome::CellsLost => return remove(state, row).await,
+        DrainOutcome::CellsLost => return remove(state, row, permit).await,
         // Record this first: a cell that has deleted its replica no longer reports it as damaged.
         DrainOutcome::BeyondRepair => {
             for cell in &row.cluster.cells {
@@ -454,16 +459,20 @@ fn to_receipt_resource(deleted: fleet_rpc::CloudResource) -> ReceiptResource {
     }
 }
 
-async fn remove(state: &LifecycleState, row: &ClusterRow) -> Result<bool, DriveError> {
+async fn remove(
+    state: &LifecycleState,
+    row: &ClusterRow,
+    permit: &DeletionPermit<'_>,
+) -> Result<bool, DriveError> {
     let cluster = &row.cluster;
     if maintenance::before_removal(state, cluster).await? {
         return Ok(true);
     }
 
     if !cluster.cells.is_empty() {
-        cell_calls::remove(state, cluster).await?;
+        cell_calls::remove(state, cluster, permit).await?;
     }
-    let had_backup = Box::pin(backup::destroy(state, row)).await?;
+    let had_backup = Box::pin(backup::destroy(state, row, permit)).await?;
 
     let now = state.now();
     let mut resources = row.drained.clone().unwrap_or_default();
@@ -496,7 +505,7 @@ async fn remove(state: &LifecycleState, row: &ClusterRow) -> Result<bool, DriveE
     let mut unconfirmed = unconfirmed_deletions(state, row).await?;
     unconfirmed.extend(Box::pin(backup::unchecked_copies(state, row)).await?);
     let receipt = state.receipts.sign(cluster, resources, unconfirmed, now)?;
-    state.db.finish_cluster_deletion(row, &receipt).await?;
+    state.db.finish_cluster_deletion(row, &receipt, permit).await?;
     routing::publish_one(state, row.cluster.id).await?;
     Ok(true)
 }

@@ -8,18 +8,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use base_brake::BrakeSource;
 use fleet_model::Cluster;
 use manager_db::DbError;
 
-use crate::LifecycleState;
-use crate::deletion::{self, DeletionRequest};
+use crate::{LifecycleState, deletion};
 
 /// Interval between checks. Each searches the specifications of all clusters in the database.
 const CHECK_INTERVAL: Duration = Duration::from_secs(15);
 
 fn has_expired(state: &LifecycleState, cluster: &Cluster) -> bool {
-    !state.settings().is_brake_applied()
-        && cluster.scheduled_deletion().is_some_and(|due| state.time.has_ended(cluster.created_at, due))
+    cluster.scheduled_deletion().is_some_and(|due| state.time.has_ended(cluster.created_at, due))
 }
 
 /// Never returns. Run it under a lease.
@@ -42,7 +41,8 @@ pub async fn delete_expired(state: &Arc<LifecycleState>) -> Result<(), DbError> 
         {
             continue;
         }
-        match deletion::delete(state, id, DeletionRequest::Delete).await {
+        let Some(permit) = state.deletion_permit() else { break };
+        match deletion::delete_unattended(state, id, &permit).await {
             Ok(_) => tracing::info!(cluster = %id, "the time to live has ended; deleting the cluster"),
             Err(reason) => tracing::warn!(cluster = %id, ?reason, "failed to delete cluster; will retry"),
         }

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use base_brake::DeletionPermit;
 use base_clock::{SignedDuration, Timestamp};
 use base_ids::{ClusterId, OrgId};
 use cloud_interface::{CloudError, InventoryItem};
@@ -209,7 +210,7 @@ pub fn delete(
 ) -> BoxFuture<'_, Result<Vec<CloudOrphanDeletion>, ApiError>> {
     Box::pin(async move {
         let calls = ProviderCalls::new(state, REQUEST_TIMEOUT);
-        manager_core::safeguards::check_brake(state)?;
+        let permit = manager_core::safeguards::check_brake(state)?;
         let held = held_clusters(state).await?;
         let mut accounts = all_accounts(state).await?;
         accounts.retain(|swept| {
@@ -222,7 +223,7 @@ pub fn delete(
         for item in named {
             let found = findings.orphans.iter().find(|found| found.orphan.to_ref() == item);
             let error = match found {
-                Some(found) => delete_orphan(&calls, found).await.err(),
+                Some(found) => delete_orphan(&calls, found, &permit).await.err(),
                 None if findings.failures.is_empty() => {
                     Some("it is gone, or belongs to a cluster".to_owned())
                 }
@@ -235,15 +236,23 @@ pub fn delete(
 }
 
 /// Gives a retained orphan to its organization. Returns false for other orphans, and if the organization is gone.
-async fn return_to_owner(calls: &ProviderCalls<'_>, found: &FoundOrphan) -> Result<bool, ApiError> {
+async fn return_to_owner(
+    calls: &ProviderCalls<'_>,
+    found: &FoundOrphan,
+    _: &DeletionPermit<'_>,
+) -> Result<bool, ApiError> {
     match found.item.cluster.filter(|_| found.item.retained) {
         Some(cluster) => retained_volumes::adopt(calls, &found.account.provider, &found.item, cluster).await,
         None => Ok(false),
     }
 }
 
-async fn delete_orphan(calls: &ProviderCalls<'_>, found: &FoundOrphan) -> Result<(), String> {
-    if return_to_owner(calls, found).await.map_err(|error| error.response_parts().2)? {
+async fn delete_orphan(
+    calls: &ProviderCalls<'_>,
+    found: &FoundOrphan,
+    permit: &DeletionPermit<'_>,
+) -> Result<(), String> {
+    if return_to_owner(calls, found, permit).await.map_err(|error| error.response_parts().2)? {
         let reason = "its policy is Retain, so it is now a retained volume of its organization; see \
              `roadstead org retained-volume`";
         return Err(reason.to_owned());
@@ -260,12 +269,12 @@ pub fn sweep(state: &OperationsState) -> BoxFuture<'_, Result<(), ApiError>> {
         }
 
         let calls = ProviderCalls::new(state, DAILY_SWEEP_TIMEOUT);
-        manager_core::safeguards::check_brake(state)?;
+        let permit = manager_core::safeguards::check_brake(state)?;
         let held = held_clusters(state).await?;
         let mut accounts = all_accounts(state).await?;
         accounts.retain(|swept| swept.organization.is_none());
         for found in find(&calls, accounts, held).await?.orphans {
-            return_to_owner(&calls, &found).await?;
+            return_to_owner(&calls, &found, &permit).await?;
         }
         Ok(())
     })

@@ -10,6 +10,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use base_brake::DeletionPermit;
 use fleet_model::fleet_key::{FleetKeyInfo, FleetKeyState, FleetKeyStatus};
 use futures::future::BoxFuture;
 use manager_core::fleet_key::{KeyRotation, ROTATION_NAME, RotationStep};
@@ -284,7 +285,7 @@ pub fn retire(
     delete_old_dumps: bool,
 ) -> BoxFuture<'_, Result<FleetKeyStatus, ApiError>> {
     Box::pin(async move {
-        manager_core::safeguards::check_brake(state)?;
+        let permit = manager_core::safeguards::check_brake(state)?;
 
         let still_needed = |needs: &[String]| {
             ApiError::Conflict(format!("the old keys are still needed by: {}", needs.join("; ")))
@@ -318,7 +319,7 @@ pub fn retire(
                 documents::update(state, DocumentOwner::Fleet, ROTATION_NAME, start_over).await?;
                 return Err(still_needed(&["the secrets in the database".to_owned()]));
             }
-            release_bucket(state, &rotation, delete_old_dumps).await.map_err(to_api_error)?;
+            release_bucket(state, &rotation, delete_old_dumps, &permit).await.map_err(to_api_error)?;
         }
 
         let mut needs = find_needs(state, &rotation, &state.db.manager_fleet_keys().await?).await?;
@@ -342,6 +343,7 @@ async fn release_bucket(
     state: &LifecycleState,
     rotation: &KeyRotation,
     delete_old_dumps: bool,
+    permit: &DeletionPermit<'_>,
 ) -> Result<(), RecoveryError> {
     let Some((bucket, fleet)) = &state.backup_store.bucket else { return Ok(()) };
     if !delete_old_dumps && !split_dumps(state, rotation).await?.1.is_empty() {
@@ -353,7 +355,7 @@ async fn release_bucket(
     backups::back_up(state).await?;
     let (current, old) = split_dumps(state, rotation).await?;
     bucket.first_readable(&current).await?.ok_or(RecoveryError::NoDump)?;
-    Ok(bucket.delete(*fleet, &current, &old).await?)
+    Ok(bucket.delete(*fleet, &current, &old, permit).await?)
 }
 
 fn to_api_error(error: RecoveryError) -> ApiError {

@@ -11,6 +11,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
+use base_brake::BrakeSource;
 use base_ids::{CellId, ClusterId, OrgId};
 use fleet_model::ClusterState;
 use fleet_model::replication::{CellState, plan};
@@ -437,7 +438,7 @@ async fn delete_copy_if_purged(
 ) -> Result<(), MoveProblem> {
     let row = current_row(state, id).await?;
     if row.is_none_or(|row| row.cluster.state == ClusterState::Deleting && row.shard != *target) {
-        bucket.delete_backup(id, target).await?;
+        bucket.delete_copy_of_purged(id, target).await?;
     }
     Ok(())
 }
@@ -463,9 +464,9 @@ async fn finish(state: &LifecycleState, row: &ClusterRow, previous: &ShardName) 
     }
 
     if let Some((bucket, _)) = state.backup_store.bucket.as_ref().filter(|_| *previous != row.shard) {
-        if state.settings().is_brake_applied() {
+        let Some(permit) = state.deletion_permit() else {
             return problem("the old backup is kept until the brake is released");
-        }
+        };
         if bucket.has_backup(id, previous).await? {
             match backup_verification::verify(state, &row.cluster).await {
                 Ok(Attempt::Restored) => {}
@@ -491,7 +492,7 @@ async fn finish(state: &LifecycleState, row: &ClusterRow, previous: &ShardName) 
         if at_same_step(state, row).await?.is_none() {
             return Ok(());
         }
-        bucket.delete_backup(id, previous).await?;
+        bucket.delete_backup(id, previous, &permit).await?;
     }
     Ok(state.db.finish_shard_move(id, previous).await?)
 }

@@ -14,6 +14,7 @@ use std::cell::RefCell;
 use std::fmt::Write;
 
 use aws_lc_rs::digest::{Context, SHA256};
+use base_brake::DeletionPermit;
 use base_ids::ClusterId;
 use parking_lot::Mutex;
 use store_mvcc::{DecodeError, WireReader, WireWriter};
@@ -305,10 +306,7 @@ impl BackupStore {
         now_ms: i64,
     ) -> Result<Vec<u8>, BackupError> {
         let expired_from = head.oldest;
-        match self.hold.expiry_time_ms(now_ms) {
-            Some(expiry_ms) => head.expire(store, self.max_audit_bytes(), expiry_ms)?,
-            None => head.expire(store, u64::MAX, i64::MIN)?,
-        }
+        head.expire(store, self.max_audit_bytes(), self.pruning_time(now_ms))?;
         let stored = store.replace(HEAD_OBJECT, &head.encode(), stored)?;
 
         // After a failure, the next expiry deletes these again.
@@ -431,7 +429,14 @@ impl AuditHead {
     }
 
     /// Advances `oldest` past the segments that are too old or exceed `max_bytes`. The latter pass through `kept`.
-    fn expire(&mut self, store: &EncryptedStore<'_>, max_bytes: u64, now_ms: i64) -> Result<(), BackupError> {
+    /// Without a `pruning_time`, neither limit applies.
+    fn expire(
+        &mut self,
+        store: &EncryptedStore<'_>,
+        max_bytes: u64,
+        pruning_time: Option<(i64, DeletionPermit<'_>)>,
+    ) -> Result<(), BackupError> {
+        let (max_bytes, now_ms) = pruning_time.map_or((u64::MAX, i64::MIN), |(ms, _)| (max_bytes, ms));
         let max_kept_bytes = max_bytes - max_bytes / NEWEST_DIVISOR;
         self.kept.maintain(store, max_kept_bytes, now_ms)?;
         if self.oldest == self.number || (self.bytes() <= max_bytes && now_ms < self.next_expiry_ms) {
@@ -518,6 +523,7 @@ mod tests {
     use std::assert_matches;
     use std::sync::Arc;
 
+    use base_brake::TestBrake;
     use store_raft::FixedKey;
 
     use super::*;
@@ -539,7 +545,8 @@ mod tests {
                 Arc::new(DirectoryStore::new(dir.path(), 0)),
                 Arc::new(FixedKey::from_hex("test", &"01".repeat(32)).unwrap()),
                 RetentionPolicy { age_ms: DAY_MS, bytes: SIZE_LIMIT_DIVISOR * max_bytes as u64 },
-            );
+            )
+            .with_pruning(Arc::new(TestBrake::Released), Some(0));
             let log = TestLog { dir, backups, tenant: ClusterId::generate(), cache: AuditCache::default() };
             let early = log.append("", &AuditLosses::default(), 1);
             assert_matches!(early, Err(BackupError::Conflict), "there is no backup yet");

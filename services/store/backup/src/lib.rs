@@ -31,6 +31,7 @@ mod write;
 
 use std::sync::Arc;
 
+use base_brake::{DeletionPermit, SharedBrake};
 use store_raft::KeyProvider;
 
 pub use self::object_store::{ObjectStore, PutCondition};
@@ -57,26 +58,10 @@ pub struct BackupStore {
     retention: RetentionPolicy,
     /// See [`BackupStore::keeping`].
     kept_generations: Vec<u64>,
-    hold: PruningHold,
-}
-
-/// The reasons to keep history beyond the retention policy.
-#[derive(Clone, Copy, Debug)]
-pub struct PruningHold {
-    /// If true, nothing is deleted, whatever its age or size.
-    pub is_paused: bool,
-    /// The amount by which the caller's clock may be ahead. `None` if no other clock has confirmed it, so that nothing
-    /// expires by age.
-    pub unconfirmed_ms: Option<i64>,
-}
-
-impl PruningHold {
-    pub const NONE: PruningHold = PruningHold { is_paused: false, unconfirmed_ms: Some(0) };
-
-    /// Returns the time by which history may expire, or `None` if nothing may be deleted.
-    fn expiry_time_ms(self, now_ms: i64) -> Option<i64> {
-        (!self.is_paused).then(|| self.unconfirmed_ms.map_or(i64::MIN, |ms| now_ms.saturating_sub(ms)))
-    }
+    /// `None` for a handle that never prunes.
+    brake: Option<SharedBrake>,
+    /// See [`BackupStore::with_pruning`].
+    unconfirmed_ms: Option<i64>,
 }
 
 impl BackupStore {
@@ -96,12 +81,28 @@ impl BackupStore {
         keys: Arc<dyn BackupKeySource>,
         retention: RetentionPolicy,
     ) -> BackupStore {
-        BackupStore { objects, keys, retention, kept_generations: Vec::new(), hold: PruningHold::NONE }
+        BackupStore {
+            objects,
+            keys,
+            retention,
+            kept_generations: Vec::new(),
+            brake: None,
+            unconfirmed_ms: Some(0),
+        }
     }
 
-    /// Returns a handle that prunes later or not at all.
-    pub fn with_hold(self, hold: PruningHold) -> BackupStore {
-        BackupStore { hold, ..self }
+    /// Returns a handle that applies the retention policy while `brake` is released. Other handles keep all history.
+    ///
+    /// `unconfirmed_ms` is the amount by which the caller's clock may be ahead. It is `None` if no other clock has
+    /// confirmed it, and then nothing expires by age.
+    pub fn with_pruning(self, brake: SharedBrake, unconfirmed_ms: Option<i64>) -> BackupStore {
+        BackupStore { brake: Some(brake), unconfirmed_ms, ..self }
+    }
+
+    /// Returns the time by which history may expire, or `None` if nothing may be deleted.
+    fn pruning_time(&self, now_ms: i64) -> Option<(i64, DeletionPermit<'_>)> {
+        let permit = self.brake.as_ref()?.deletion_permit()?;
+        Some((self.unconfirmed_ms.map_or(i64::MIN, |ms| now_ms.saturating_sub(ms)), permit))
     }
 
     /// Returns a handle that retains at most `max_bytes` per tenant, if that is less than this one does.
@@ -113,6 +114,11 @@ impl BackupStore {
     /// Returns a handle that does not delete `generations` when they expire, because restores still need them.
     pub fn keeping(&self, generations: &[u64]) -> BackupStore {
         let store = BackupStore::with_keys(self.objects.clone(), self.keys.clone(), self.retention);
-        BackupStore { kept_generations: generations.to_vec(), hold: self.hold, ..store }
+        BackupStore {
+            kept_generations: generations.to_vec(),
+            brake: self.brake.clone(),
+            unconfirmed_ms: self.unconfirmed_ms,
+            ..store
+        }
     }
 }

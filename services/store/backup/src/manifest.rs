@@ -3,6 +3,7 @@
 
 use std::fmt;
 
+use base_brake::DeletionPermit;
 use store_mvcc::{DecodeError, Revision, WireReader, WireWriter};
 
 /// A revision and the time at which it was written.
@@ -136,7 +137,13 @@ impl BackupManifest {
 
     /// Removes the generations that `retention` no longer covers, except for those whose IDs are in `kept`. Returns
     /// their number.
-    pub(crate) fn remove_expired(&mut self, retention: RetentionPolicy, now_ms: i64, kept: &[u64]) -> usize {
+    pub(crate) fn remove_expired(
+        &mut self,
+        retention: RetentionPolicy,
+        now_ms: i64,
+        kept: &[u64],
+        _: &DeletionPermit<'_>,
+    ) -> usize {
         let expired = self.expired_count(retention, now_ms);
         let count_before = self.generations.len();
 
@@ -263,6 +270,8 @@ fn timestamp_from_ms(at_ms: i64) -> jiff::Timestamp {
 
 #[cfg(test)]
 mod tests {
+    use base_brake::TestBrake;
+
     use super::*;
 
     #[test]
@@ -278,7 +287,8 @@ mod tests {
             let generations = (1..=5).map(generation).collect();
             let mut manifest = BackupManifest { generations, ..Default::default() };
 
-            assert_eq!(manifest.remove_expired(nothing, 1, &kept), 5 - expected_ids.len());
+            let removed = manifest.remove_expired(nothing, 1, &kept, &TestBrake::permit());
+            assert_eq!(removed, 5 - expected_ids.len());
             let ids: Vec<u64> = manifest.generations.iter().map(|generation| generation.id).collect();
             assert_eq!((ids, manifest.windows().len()), (expected_ids, expected_windows), "{kept:?}");
         }

@@ -76,7 +76,7 @@ impl BackupStore {
             manifest: original_manifest.clone(),
             written: Vec::new(),
             now_ms,
-            is_clock_checked: self.hold.unconfirmed_ms.is_some(),
+            is_clock_checked: self.unconfirmed_ms.is_some(),
         };
         if let Err(error) = flush.write(&input, self.retention) {
             // Otherwise every retry would use more of a nearly full store.
@@ -92,9 +92,8 @@ impl BackupStore {
             flush.store.into_written_manifest(),
         );
         if self
-            .hold
-            .expiry_time_ms(now_ms)
-            .is_some_and(|ms| flush.manifest.expired_count(self.retention, ms) > 0)
+            .pruning_time(now_ms)
+            .is_some_and(|(ms, _)| flush.manifest.expired_count(self.retention, ms) > 0)
         {
             backlog.forget_manifest();
             self.prune(tenant, now_ms)?;
@@ -122,9 +121,9 @@ impl BackupStore {
     ///
     /// Returns the time at which the next generation expires, or `None` if none does until the next flush.
     pub fn prune(&self, tenant: ClusterId, now_ms: i64) -> Result<Option<i64>, BackupError> {
-        let Some(expiry_ms) = self.hold.expiry_time_ms(now_ms) else { return Ok(Some(now_ms)) };
+        let Some((expiry_ms, permit)) = self.pruning_time(now_ms) else { return Ok(Some(now_ms)) };
         let Some((mut store, mut manifest)) = self.open(tenant)? else { return Ok(None) };
-        let expired = manifest.remove_expired(self.retention, expiry_ms, &self.kept_generations);
+        let expired = manifest.remove_expired(self.retention, expiry_ms, &self.kept_generations, &permit);
         let retained: HashSet<u64> = manifest.generations.iter().map(|generation| generation.id).collect();
         let mut garbage = store.list()?;
         garbage.retain(|name| {

@@ -7,13 +7,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::{fs, io};
 
+use base_brake::TestBrake;
 use base_ids::ClusterId;
 use dev_testkit::S3Server;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use store_backup::{
     AuditBatch, AuditCache, AuditLosses, BackupBacklog, BackupError, BackupKey, BackupKeySource, BackupStore,
-    Bucket, DirectoryStore, ObjectStore, PruningHold, PutCondition, RestorePoint, RetentionPolicy,
+    Bucket, DirectoryStore, ObjectStore, PutCondition, RestorePoint, RetentionPolicy,
 };
 use store_mvcc::{
     EntryMap, KeyPrecondition, KeySpace, KeySpaceLimits, Revision, StoreKey, StoredValue, Term, WriteCommand,
@@ -130,7 +131,8 @@ impl TestFixture {
 
     fn reopen(&mut self, objects: Arc<dyn ObjectStore>, retention: RetentionPolicy) {
         self.backups =
-            BackupStore::new(objects, Arc::new(KeyFile::read(&self.path("fleet.key")).unwrap()), retention);
+            BackupStore::new(objects, Arc::new(KeyFile::read(&self.path("fleet.key")).unwrap()), retention)
+                .with_pruning(Arc::new(TestBrake::Released), Some(0));
     }
 
     fn bucket(&self, reserve_bytes: u64) -> Arc<dyn ObjectStore> {
@@ -524,7 +526,8 @@ impl TestFixture {
     /// Restarts the writer with only a saved key.
     fn go_offline(&mut self, saved_key: &[u8]) {
         let keys = Arc::new(OfflineKeys(saved_key.to_vec()));
-        self.backups = BackupStore::with_keys(self.bucket(0), keys, FOREVER);
+        self.backups = BackupStore::with_keys(self.bucket(0), keys, FOREVER)
+            .with_pruning(Arc::new(TestBrake::Released), Some(0));
         self.backlog = BackupBacklog::new(is_backed_up);
     }
 }
@@ -814,7 +817,7 @@ fn a_restore_to_a_time_is_right_or_refused_after_a_wrong_clock() {
         let mut history = Vec::new();
         for (value, skew_ms) in [("1", 0), ("2", 0), ("3", skew_ms), ("4", 0), ("5", 0)] {
             let unconfirmed_ms = (skew_ms == 0).then_some(0);
-            fixture.backups = fixture.backups.with_hold(PruningHold { is_paused: false, unconfirmed_ms });
+            fixture.backups = fixture.backups.with_pruning(Arc::new(TestBrake::Released), unconfirmed_ms);
             fixture.now_ms += skew_ms;
             fixture.put("a", value);
             fixture.flush().unwrap();
@@ -838,26 +841,30 @@ fn a_restore_to_a_time_is_right_or_refused_after_a_wrong_clock() {
 }
 
 #[test]
-fn a_hold_keeps_expired_history() {
+fn the_brake_and_an_unconfirmed_clock_keep_expired_history() {
+    use TestBrake::{Applied, Released};
     let by_age = RetentionPolicy { age_ms: 1000, ..FOREVER };
     let by_size = RetentionPolicy { bytes: 1, ..FOREVER };
-    for (retention, is_paused, unconfirmed_ms, is_kept) in [
-        (by_age, false, Some(0), false),
-        (by_age, false, Some(60_000), true),
-        (by_age, false, None, true),
-        (by_age, true, Some(0), true),
-        (by_size, false, None, false),
-        (by_size, true, Some(0), true),
+    for (retention, brake, unconfirmed_ms, is_kept) in [
+        (by_age, Released, Some(0), false),
+        (by_age, Released, Some(60_000), true),
+        (by_age, Released, None, true),
+        (by_age, Applied, Some(0), true),
+        (by_size, Released, None, false),
+        (by_size, Applied, Some(0), true),
     ] {
-        let hold = PruningHold { is_paused, unconfirmed_ms };
         let mut fixture = TestFixture::new(&Backend::Directory, retention);
-        fixture.backups = fixture.backups.with_hold(hold).limited_to(u64::MAX);
+        fixture.backups = fixture.backups.with_pruning(Arc::new(brake), unconfirmed_ms).limited_to(u64::MAX);
         for value in ["1", "2", "3", "4", "5"] {
             fixture.put("a", value);
             fixture.flush().unwrap();
         }
 
         fixture.backups.prune(fixture.tenant, fixture.now_ms).unwrap();
-        assert_eq!(fixture.read(RestorePoint::Time(1000)).is_ok(), is_kept, "{retention:?} with {hold:?}");
+        assert_eq!(
+            fixture.read(RestorePoint::Time(1000)).is_ok(),
+            is_kept,
+            "{retention:?}, {brake:?}, {unconfirmed_ms:?}"
+        );
     }
 }

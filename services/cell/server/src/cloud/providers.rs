@@ -6,6 +6,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base_brake::BrakeSource;
 use base_ids::{FleetMemberId, Slug};
 use cloud_controllers::{CloudMetrics, ProviderRegistry};
 use cloud_interface::{
@@ -186,7 +187,7 @@ impl CloudProviders {
     ) -> Option<Arc<ConnectedProvider>> {
         let ProviderEndpoint { name, address, server_name } = endpoint;
         // This opens no connection yet.
-        let client = RemoteProvider::new(address, &server_name, &self.link.identity)
+        let client = RemoteProvider::new(address, &server_name, &self.link.identity, Arc::new(self.link.clone()))
             .inspect_err(|error| {
                 tracing::error!(provider = name, error = %base_error::chain(error), "failed to add cloud provider");
             })
@@ -200,8 +201,6 @@ impl CloudProviders {
             return Some(existing.clone());
         }
 
-        let settings = self.link.settings.clone();
-        let client = client.with_brake(move || settings.borrow().is_brake_applied());
         let address = Mutex::new(address);
         let status = Mutex::new((None, "not contacted yet".to_owned()));
         Some(Arc::new(ConnectedProvider { name, server_name, address, client, status }))
@@ -209,8 +208,7 @@ impl CloudProviders {
 
     /// Returns the fleet's confirmed time, or `None` while the brake is applied.
     pub(crate) fn pruning_time(&self) -> Option<base_clock::Timestamp> {
-        let is_braked = self.link.settings.borrow().is_brake_applied();
-        (!is_braked).then(|| self.link.clock.confirmed_time())
+        self.link.deletion_permit().map(|_| self.link.clock.confirmed_time())
     }
 
     pub(crate) fn fleet_policy(&self) -> cloud_controllers::FleetPolicy {

@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use base_brake::DeletionPermit;
 use base_clock::Timestamp;
 use fleet_model::plan::{OrganizationQuota, PlanLimits};
 use fleet_model::{Organization, ProblemType};
@@ -90,7 +91,11 @@ fn describe_excess(quota: &OrganizationQuota) -> Option<String> {
 }
 
 /// Applies the lower shares of the backup space whose time has come by `now`.
-pub async fn end_former_backup_shares(state: &BillingState, now: Timestamp) -> Result<(), DbError> {
+pub async fn end_former_backup_shares(
+    state: &BillingState,
+    now: Timestamp,
+    _: &DeletionPermit<'_>,
+) -> Result<(), DbError> {
     for row in state.db.documents_of_all_owners::<FormerBackupShare>().await? {
         let DocumentOwner::Organization(organization) = row.owner else { continue };
         if row.value.until > now {

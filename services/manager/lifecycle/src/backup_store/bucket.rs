@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use base_brake::DeletionPermit;
 use base_clock::Timestamp;
 use base_ids::{ClusterId, FleetId};
 use fleet_model::shard::ShardName;
@@ -227,9 +228,14 @@ impl ManagerBucket {
     }
 
     /// Deletes expired dumps, and the segments that even the oldest remaining dump contains.
-    pub async fn delete_expired(&self, fleet: FleetId, now: Timestamp) -> Result<(), BucketError> {
+    pub async fn delete_expired(
+        &self,
+        fleet: FleetId,
+        now: Timestamp,
+        permit: &DeletionPermit<'_>,
+    ) -> Result<(), BucketError> {
         let (kept, expired) = partition_by_retention(self.dumps(Some(fleet)).await?, self.retention, now);
-        self.delete(fleet, &kept, &expired).await
+        self.delete(fleet, &kept, &expired, permit).await
     }
 
     /// Deletes the dumps in `expired`, and the segments that even the last one in `kept` contains. `kept` has all
@@ -239,6 +245,7 @@ impl ManagerBucket {
         fleet: FleetId,
         kept: &[DumpName],
         expired: &[DumpName],
+        _: &DeletionPermit<'_>,
     ) -> Result<(), BucketError> {
         let oldest_segment = kept.last().map_or(0, |dump| dump.segment);
         let segments =

@@ -8,6 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
+use base_brake::DeletionPermit;
 use base_ids::ClusterId;
 use fleet_model::shard::{SHARDS_PREFIX, ShardName};
 use fleet_pki::BackupKeyWrapper;
@@ -267,6 +268,16 @@ impl ManagerBucket {
 
     /// Deletes the cluster's objects in one shard, starting with its key. Succeeds if there are none.
     pub fn delete_backup<'a>(
+        &'a self,
+        id: ClusterId,
+        shard: &'a ShardName,
+        _: &DeletionPermit<'_>,
+    ) -> BoxFuture<'a, Result<(), RecoveryError>> {
+        self.delete_copy_of_purged(id, shard)
+    }
+
+    /// Like [`ManagerBucket::delete_backup`], for a copy that the cluster's purge has missed. The brake does not pause it.
+    pub fn delete_copy_of_purged<'a>(
         &'a self,
         id: ClusterId,
         shard: &'a ShardName,

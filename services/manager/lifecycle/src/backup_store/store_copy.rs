@@ -65,7 +65,7 @@ impl ManagerBucket {
             // A cluster that was purged since the first pass must not survive in the copy.
             let backups = self.stored_backups().await?;
             for (shard, id) in target.stored_backups().await?.difference(&backups) {
-                target.delete_backup(*id, shard).await?;
+                target.delete_copy_of_purged(*id, shard).await?;
             }
 
             let copy = |(shard, id): (ShardName, ClusterId)| async move {

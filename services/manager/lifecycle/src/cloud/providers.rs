@@ -64,8 +64,9 @@ pub(super) fn connect(state: &LifecycleState, name: &str) -> Result<RemoteProvid
         return Ok(client.clone());
     }
 
-    let client = RemoteProvider::new(endpoint.address, &endpoint.server_name, &state.identity)
-        .map_err(|error| CloudError::Unavailable(error.to_string()))?;
+    let client =
+        RemoteProvider::new(endpoint.address, &endpoint.server_name, &state.identity, state.core.clone())
+            .map_err(|error| CloudError::Unavailable(error.to_string()))?;
     clients.insert(name.to_owned(), (endpoint, client.clone()));
     Ok(client)
 }
@@ -83,10 +84,7 @@ impl<'a> ProviderCalls<'a> {
 
     /// Returns the provider as it acts in `account`. Pass its calls to [`ProviderCalls::run`].
     pub fn provider(&self, account: &ProviderAccount) -> Result<SharedCloud, CloudError> {
-        let core = self.state.core.clone();
-        let client =
-            connect(self.state, &account.provider)?.with_brake(move || core.settings().is_brake_applied());
-        let client: SharedCloud = Arc::new(client);
+        let client: SharedCloud = Arc::new(connect(self.state, &account.provider)?);
         Ok(in_scope(&client, &account.scope))
     }
 

@@ -3,6 +3,7 @@
 use std::collections::HashSet;
 use std::time::Duration;
 
+use base_brake::BrakeSource;
 use base_ids::{CellId, ClusterId};
 use fleet_model::replication::CellState;
 use fleet_model::{Cluster, ClusterState};
@@ -118,7 +119,7 @@ async fn remove_stale_replica(
     let row = state.db.cluster_row(stale.cluster).await?;
     let is_lost = cells.iter().any(|cell| cell.id == stale.cell && cell.state == CellState::Lost);
     let is_purged = row.as_ref().is_none_or(|row| row.cluster.state == ClusterState::Deleting);
-    if state.settings().is_brake_applied() && (is_lost || is_purged) {
+    if (is_lost || is_purged) && state.deletion_permit().is_none() {
         return Ok(());
     }
 

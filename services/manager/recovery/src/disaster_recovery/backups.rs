@@ -114,8 +114,8 @@ pub fn back_up(state: &LifecycleState) -> BoxFuture<'_, Result<ManagerBackup, Re
         let outcome = write_dump(state, bucket, *fleet).await;
         // Expired dumps must not keep a bucket full.
         if matches!(outcome, Ok(_) | Err(RecoveryError::Bucket(BucketError::Full(_))))
-            && let Some(now) = safeguards::pruning_time(state)
-            && let Err(error) = bucket.delete_expired(*fleet, now).await
+            && let Some((now, permit)) = safeguards::pruning_time(state)
+            && let Err(error) = bucket.delete_expired(*fleet, now, &permit).await
         {
             tracing::warn!(error = %base_error::chain(&error), "failed to delete expired dumps");
         }

@@ -1,5 +1,6 @@
 //! Tests of the management audit log, and of the configuration of audit sinks.
 
+use base_brake::TestBrake;
 use manager_identity::accounts::totp::authenticator_code;
 use serde_json::{Value, json};
 
@@ -98,14 +99,14 @@ async fn changes_and_credentials_are_recorded_without_secrets(harness: &Harness)
         issued.action = "clusters.token.create".to_owned();
         db.put_audit_event(Some(red.id), None, &issued).await.unwrap();
     }
-    db.trim_audit_events(2 * count).await.unwrap();
+    db.trim_audit_events(2 * count, &TestBrake::permit()).await.unwrap();
     let kept = read_changes().await;
     assert!(kept.len() == 2 * changes.len() && kept.ends_with(&changes), "{kept:?}");
 
-    db.delete_old_audit_events(harness.now()).await.unwrap();
+    db.delete_old_audit_events(harness.now(), &TestBrake::permit()).await.unwrap();
     assert!(!db.audit_events(None, &Default::default(), "", 1).await.unwrap().is_empty());
     manager_core::refusals::flush(&harness.manager.state, None).await.unwrap();
-    db.delete_old_audit_events(base_clock::Timestamp::MAX).await.unwrap();
+    db.delete_old_audit_events(base_clock::Timestamp::MAX, &TestBrake::permit()).await.unwrap();
     assert!(db.audit_events(None, &Default::default(), "", 1).await.unwrap().is_empty());
 }
 
@@ -216,7 +217,7 @@ async fn a_flood_of_refusals_displaces_no_other_event(harness: &Harness) {
         events.iter().filter(|event| event.refusal.is_none()).count()
     };
     let changes = count_changes().await;
-    db.trim_audit_events(30).await.unwrap();
+    db.trim_audit_events(30, &TestBrake::permit()).await.unwrap();
     assert_eq!(refusals(harness, &ann, ORG).await, [0, 9, 10].map(|index| events[index].clone()));
     assert_eq!(count_changes().await, changes);
 }

@@ -2,6 +2,7 @@
 
 use std::assert_matches;
 
+use base_brake::TestBrake;
 use base_ids::{ClusterId, OrgId};
 use base_poll::Wait;
 use fleet_model::billing::{
@@ -592,7 +593,7 @@ async fn charges_outlive_their_organization(harness: &Harness) {
     }
     assert_eq!(client.statement("2026-12").await["lines"], json!([]));
 
-    db.delete_final_charges_before("2027-01").await.unwrap();
+    db.delete_final_charges_before("2027-01", &TestBrake::permit()).await.unwrap();
     assert_eq!(export().await.len(), 3);
 }
 

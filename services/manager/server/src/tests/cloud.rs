@@ -1,9 +1,11 @@
 //! Tests of cloud accounts, grants, the access to providers, the sweep and agent releases, with a fake cell and a fake
 //! provider.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use aws_lc_rs::signature::{Ed25519KeyPair, KeyPair};
+use base_brake::TestBrake;
 use base_ids::{CellId, ClusterId, FleetMemberId};
 use base_net::pki::Ca;
 use base_poll::Wait;
@@ -86,7 +88,13 @@ impl CloudFleet {
     /// Returns a client of the provider that has the identity of the shared cell `id`.
     pub(super) fn client_of(&self, id: CellId) -> RemoteProvider {
         let identity = fleet_pki::test_identity(&self.ca, FleetRole::Cell, member_id(id)).unwrap();
-        RemoteProvider::new(self.provider_address, cloud_interface::TLS_NAME, &identity).unwrap()
+        RemoteProvider::new(
+            self.provider_address,
+            cloud_interface::TLS_NAME,
+            &identity,
+            Arc::new(TestBrake::Released),
+        )
+        .unwrap()
     }
 }
 

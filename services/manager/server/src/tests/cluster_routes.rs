@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use axum::body::Body;
 use axum::http::Request;
+use base_brake::TestBrake;
 use base_ids::ClusterId;
 use fleet_model::Role;
 use futures::StreamExt;
@@ -73,7 +74,7 @@ async fn finish_purge(harness: &Harness, id: ClusterId) {
     let state = &harness.manager.state;
     if let Some(row) = state.db.cluster_row(id).await.unwrap() {
         let receipt = state.receipts.sign(&row.cluster, Vec::new(), Vec::new(), harness.now()).unwrap();
-        state.db.finish_cluster_deletion(&row, &receipt).await.unwrap();
+        state.db.finish_cluster_deletion(&row, &receipt, &TestBrake::permit()).await.unwrap();
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use base_brake::TestBrake;
 use base_ids::{ClusterId, OrgId};
 use fleet_model::Organization;
 use manager_db::{DbRow, FromDbRow, IdempotencyRowKey, MAX_POOLS, ManagerDb, sql};
@@ -234,7 +235,8 @@ async fn stored_responses_are_encrypted(harness: &Harness) {
     // The record is deleted after a day, with other expired rows.
     harness.advance(24 * 3600);
     let now = harness.now();
-    let deleted = db.delete_expired(now, now - Duration::from_secs(24 * 3600)).await.unwrap();
+    let deleted =
+        db.delete_expired(now, now - Duration::from_secs(24 * 3600), &TestBrake::permit()).await.unwrap();
     assert_eq!(deleted, 1);
     let organization = Organization { id: OrgId::generate(), name: "acme".parse().unwrap(), created_at: now };
     db.insert_organization(&organization).await.unwrap();

@@ -3,6 +3,7 @@
 use std::assert_matches;
 use std::time::Duration;
 
+use base_brake::TestBrake;
 use manager_db::sql;
 use serde_json::{Value, json};
 
@@ -528,10 +529,10 @@ async fn unused_invited_user_is_deleted(harness: &Harness) {
     for email in ["ann@red.example", "gone@red.example"] {
         let id = harness.user_id(email).await;
         // The user is not deleted while the invitation exists.
-        db.delete_expired(harness.now(), harness.now()).await.unwrap();
+        db.delete_expired(harness.now(), harness.now(), &TestBrake::permit()).await.unwrap();
         harness.send(&operator, "DELETE", &format!("{MEMBERS}/{id}"), None).await.expect_status(204);
     }
-    db.delete_expired(harness.now(), harness.now()).await.unwrap();
+    db.delete_expired(harness.now(), harness.now(), &TestBrake::permit()).await.unwrap();
     let user_exists = async |email: &str| db.user_by_email(&email.parse().unwrap()).await.unwrap().is_some();
     assert_eq!((user_exists("ann@red.example").await, user_exists("gone@red.example").await), (true, false));
 }
@@ -549,7 +550,7 @@ async fn an_expired_token_is_listed_for_a_while(harness: &Harness) {
     }
     for (days, expected) in [(1, 2), (30, 2), (31, 1)] {
         let now = harness.now() + Duration::from_secs(days * 24 * 3600);
-        harness.manager.state.db.delete_expired(now, harness.now()).await.unwrap();
+        harness.manager.state.db.delete_expired(now, harness.now(), &TestBrake::permit()).await.unwrap();
         let listed = harness.send(&operator, "GET", "/api/v1/tokens?organization=red", None).await;
         assert_eq!(listed.body["items"].as_array().map(Vec::len), Some(expected), "after {days} days");
     }

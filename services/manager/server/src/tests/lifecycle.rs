@@ -1,5 +1,6 @@
 //! Tests the rows of clusters, pools and operations. No cell responds, so accepted operations keep running.
 
+use base_brake::TestBrake;
 use base_ids::ClusterId;
 use fleet_model::{Cluster, ClusterState, Machine, MachineState, OperationKind, OperationState};
 use manager_db::{OperationProgress, sql};
@@ -199,8 +200,8 @@ async fn a_cluster_is_changed_in_place_and_ends_in_a_receipt(harness: &Harness) 
     assert_eq!(row.drained, Some(Vec::new()));
     let now = state.clock.now();
     let receipt = state.receipts.sign(&row.cluster, Vec::new(), Vec::new(), now).unwrap();
-    state.db.finish_cluster_deletion(&row, &receipt).await.unwrap();
-    state.db.finish_cluster_deletion(&row, &receipt).await.unwrap();
+    state.db.finish_cluster_deletion(&row, &receipt, &TestBrake::permit()).await.unwrap();
+    state.db.finish_cluster_deletion(&row, &receipt, &TestBrake::permit()).await.unwrap();
     send(harness, &ann, "GET", &path, Value::Null).await.expect_status(404);
     let stored =
         send(harness, &operator, "GET", &format!("/api/v1/organizations/red/receipts/{id}"), Value::Null)
@@ -219,7 +220,7 @@ async fn a_cluster_is_changed_in_place_and_ends_in_a_receipt(harness: &Harness) 
     let before =
         state.db.operations(row.organization_id, None, Some(OperationState::Succeeded), "", 10).await;
     assert!(!before.unwrap().is_empty());
-    state.db.delete_old_operations(base_clock::Timestamp::MAX).await.unwrap();
+    state.db.delete_old_operations(base_clock::Timestamp::MAX, &TestBrake::permit()).await.unwrap();
     assert!(state.db.operations(row.organization_id, None, None, "", 10).await.unwrap().is_empty());
 }
 

@@ -1,5 +1,6 @@
 //! Tests of the changes that raise or lower the limits of organizations.
 
+use base_brake::TestBrake;
 use base_ids::ClusterId;
 use fleet_model::ClusterDirectives;
 use fleet_model::plan::ClusterLimits;
@@ -76,7 +77,7 @@ async fn lowering_needs_a_confirmation_and_spares_the_history(harness: &Harness)
     let billing = BillingState::new(harness.manager.state.lifecycle.clone());
     let backup_after = async |days: u64| {
         harness.advance(days * 86_400);
-        lowering::end_former_backup_shares(&billing, harness.now()).await.unwrap();
+        lowering::end_former_backup_shares(&billing, harness.now(), &TestBrake::permit()).await.unwrap();
         assigned_limits(harness, id).await.backup_mib
     };
     confirmed(SIGN_UP, smaller).await;

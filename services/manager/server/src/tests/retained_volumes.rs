@@ -238,7 +238,7 @@ async fn a_retained_volume_stays_until_an_admin_deletes_it(site: &mut Site) {
     journal::sync(state).await.unwrap();
     restore(&config.database, &old_dump).await;
     journal::sync(state).await.unwrap();
-    state.db.clean_up_usage(harness.now(), base_clock::Timestamp::UNIX_EPOCH).await.unwrap();
+    state.db.repair_usage(harness.now()).await.unwrap();
     retained_volumes::forget_deleted(state, false).await.unwrap();
     check_retained().await;
 

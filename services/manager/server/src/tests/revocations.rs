@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use axum::body::Body;
 use axum::http::Request;
+use base_brake::TestBrake;
 use fleet_model::Role;
 use manager_db::{DbError, NewToken, sql};
 use manager_http::rest::PeerAddress;
@@ -109,7 +110,7 @@ async fn demotion_and_removal_revoke_kubeconfigs(harness: &Harness) {
     // A revocation is deleted once all of the credentials that it covers have expired.
     assert_eq!(db.revocations(blue.id).await.unwrap(), []);
     harness.advance(29 * DAY_SECONDS);
-    db.delete_expired(harness.now(), harness.now()).await.unwrap();
+    db.delete_expired(harness.now(), harness.now(), &TestBrake::permit()).await.unwrap();
     assert_eq!(state().await.0, []);
 }
 

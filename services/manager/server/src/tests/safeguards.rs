@@ -128,7 +128,7 @@ async fn a_manager_that_a_cell_contradicts_keeps_the_time_and_the_bill() {
 
     fixture.jump(8).await;
     assert!(fixture.problems().await.contains("is 8 days ahead of the fleet's time"));
-    assert_eq!(pruning_time(state), Some(start));
+    assert_eq!(pruning_time(state).unwrap().0, start);
     let statement =
         fixture.send("GET", "organizations/red/statements/2026-12", None).await.expect_status(200);
     assert_eq!(statement.text("end"), start.to_string());
@@ -145,8 +145,8 @@ async fn a_clock_that_is_ahead_does_not_prevent_a_revocation() {
 
     fixture.jump(365).await;
     state.db.revoke_holder(fixture.organization, "ann", state.now()).await.unwrap();
-    let pruning_time = pruning_time(state).unwrap();
-    state.db.delete_expired(pruning_time, pruning_time).await.unwrap();
+    let (pruning_time, permit) = pruning_time(state).unwrap();
+    state.db.delete_expired(pruning_time, pruning_time, &permit).await.unwrap();
     assert_eq!(state.db.revocations(fixture.organization).await.unwrap().len(), 1);
     fixture.harness.stop().await;
 }
@@ -172,7 +172,7 @@ async fn the_brake_pauses_every_purge(site: &mut Site) {
     fixture.send("POST", "fleet/brake", Some(json!({"reason": "incident 7"}))).await.expect_status(200);
     assert!(fixture.problems().await.contains("incident 7"));
     assert!(fixture.harness.metric("roadstead_fleet_brake_applied").await > 0.0);
-    assert_eq!(pruning_time(state), None);
+    assert!(pruning_time(state).is_none());
 
     let refused = fixture.send("DELETE", "organizations/red/clusters/demo?purge=true", None).await;
     assert!(refused.expect_status(409).text("detail").contains("has paused"));

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use axum::body::Body;
 use axum::http::Request;
+use base_brake::TestBrake;
 use base_ids::ClusterId;
 use fleet_model::sign_up::SignUpRules;
 use fleet_model::{OperationKind, Role};
@@ -140,7 +141,7 @@ async fn limits_hold_across_managers_and_restarts(site: &mut Site) {
         [(29, "d@example.com", 409), (1, "eve+2@gmail.com", 409), (0, "d@example.com", 201)]
     {
         harness.advance(days * DAY_SECONDS);
-        db.delete_expired(harness.now(), harness.now()).await.unwrap();
+        db.delete_expired(harness.now(), harness.now(), &TestBrake::permit()).await.unwrap();
         assert_eq!(fleet.sign_up(&harness, email, "again", "203.0.113.1").await, expected, "{email}");
     }
     harness.stop().await;
