@@ -37,4 +37,4 @@ pub use object::{Object, ObjectError, ObjectHeader, ObjectStamp, OwnerReference}
 pub use quantity::{Quantity, QuantityError};
 pub use schedule::CronSchedule;
 pub use selector::{FieldSelector, LabelRequirement, LabelSelector, SelectorError};
-pub use status::{Status, StatusCause, StatusDetails, StatusReason};
+pub use status::{Status, StatusCause, StatusDetails, StatusOrigin, StatusReason};

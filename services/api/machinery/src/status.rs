@@ -36,6 +36,19 @@ pub struct Status {
     /// The HTTP status code. Omitted when 0, as in the response to a successful delete.
     #[serde(default, skip_serializing_if = "has_none")]
     pub code: u16,
+    /// The part of this server that has failed, if a caller decides by it. It is never sent or received.
+    #[serde(skip)]
+    pub origin: Option<StatusOrigin>,
+}
+
+/// The failures that the server must tell apart from others with the same code and reason.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum StatusOrigin {
+    /// The store has no leader, or has not responded to a write.
+    Store,
+    /// The store has not responded to a read barrier, which changes nothing.
+    ReadBarrier,
+    ConversionWebhook,
 }
 
 fn has_none(code: &u16) -> bool {
@@ -136,6 +149,7 @@ impl Status {
             custom_reason: None,
             details: None,
             code,
+            origin: None,
         }
     }
 
@@ -317,6 +331,9 @@ impl Status {
         self.details.get_or_insert_default().retry_after_seconds = seconds;
         self
     }
+    pub fn with_origin(self, origin: StatusOrigin) -> Status {
+        Status { origin: Some(origin), ..self }
+    }
     pub fn with_cause(mut self, cause: StatusCause) -> Status {
         self.details.get_or_insert_default().causes.push(cause);
         self
@@ -363,6 +380,15 @@ impl std::error::Error for Status {}
 mod tests {
     use super::*;
     use crate::FieldPath;
+
+    #[test]
+    fn the_origin_is_neither_sent_nor_received() {
+        let status = Status::internal("failed");
+        let mut sent = serde_json::json!(status.clone().with_origin(StatusOrigin::Store));
+        assert_eq!(sent, serde_json::json!(status));
+        sent["origin"] = "Store".into();
+        assert_eq!(serde_json::from_value::<Status>(sent).unwrap(), status);
+    }
 
     #[test]
     fn invalid_message_lists_duplicate_errors_once() {

@@ -15,6 +15,9 @@ pub enum PatchError {
     /// The patch is valid but cannot be applied to the object (422).
     #[error("{0}")]
     DoesNotApply(String),
+    /// A `test` operation of a JSON patch has found another value at this path (422).
+    #[error("testing value {0} failed: test failed")]
+    TestFailed(String),
     /// The patch needs more work than one request is allowed (413).
     #[error("{0}")]
     TooLarge(String),
@@ -34,7 +37,7 @@ impl PatchError {
                 status
             }
             // Upstream does not include the cause in the response.
-            PatchError::DoesNotApply(_) => {
+            PatchError::DoesNotApply(_) | PatchError::TestFailed(_) => {
                 let text = "the server rejected our request due to an error in our request";
                 let mut status = Status::failure(422, StatusReason::Invalid, text);
                 status.details = Some(StatusDetails::default());

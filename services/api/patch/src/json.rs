@@ -172,7 +172,7 @@ fn apply_operation(
             match find(document, path) {
                 Some(actual) if actual == expected => Ok(()),
                 None if expected.is_null() => Ok(()),
-                _ => Err(PatchError::DoesNotApply(format!("testing value {path} failed: test failed"))),
+                _ => Err(PatchError::TestFailed(path.to_owned())),
             }
         }
         other => Err(PatchError::DoesNotApply(format!("Unexpected kind: {other}"))),

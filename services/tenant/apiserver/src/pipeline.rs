@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api_kinds::FeatureGate;
-use api_machinery::{Status, steps, truncate_text};
+use api_machinery::{Status, StatusOrigin, steps, truncate_text};
 use base_fair_cpu::{end_stage, work_limit};
 use base_net::deferred_auth::REJECTED_CERTIFICATE;
 use base_telemetry::{LazySpan, SPAN_TARGET, TraceSpan};
@@ -161,7 +161,7 @@ pub async fn handle(plane: Arc<ControlPlane>, peer: PeerCertificates, request: R
             if let Some(audit) = &mut audit {
                 audit.fail(&status);
             }
-            if status.code >= 500 && status.message.contains("conversion webhook for ") {
+            if status.origin == Some(StatusOrigin::ConversionWebhook) {
                 plane.error_log().record("webhook", &status.message);
             }
             if status.code >= 500 {

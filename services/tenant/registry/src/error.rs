@@ -1,6 +1,6 @@
 //! Converts store errors to Kubernetes `Status` errors.
 
-use api_machinery::{Status, StatusReason};
+use api_machinery::{Status, StatusOrigin, StatusReason};
 use store_mvcc::{ApplyError, ReadError};
 use store_raft::WriteError;
 
@@ -11,11 +11,7 @@ const NO_BARRIER: &str = "the cluster's store did not respond in time; nothing w
 
 /// Returns true if `status` says that the store has failed. A tenant cannot cause that, unlike most other 5xx errors.
 pub fn is_store_failure(status: &Status) -> bool {
-    match status.code {
-        503 => status.message == NO_LEADER,
-        504 => [NO_RESPONSE, NO_BARRIER].contains(&status.message.as_str()),
-        _ => false,
-    }
+    matches!(status.origin, Some(StatusOrigin::Store | StatusOrigin::ReadBarrier))
 }
 
 /// Converts a write error. Callers handle conflicts themselves where they know which operation failed.
@@ -45,9 +41,11 @@ pub fn write_status(cause: &WriteError) -> Status {
                 "the cluster's store is full: it holds {used} objects and its quota is {quota}; deleting still works"
             ),
         ),
-        WriteError::NoLeader => Status::unavailable(NO_LEADER).retry_after(1),
+        WriteError::NoLeader => {
+            Status::unavailable(NO_LEADER).retry_after(1).with_origin(StatusOrigin::Store)
+        }
         // With `Retry-After`, client-go would send the write again, and `generateName` would create a second object.
-        WriteError::Unavailable { .. } => Status::timeout(NO_RESPONSE),
+        WriteError::Unavailable { .. } => Status::timeout(NO_RESPONSE).with_origin(StatusOrigin::Store),
         WriteError::NoSpace => {
             Status::unavailable("the disk below the cluster's store is full; reads and deletes go on")
                 .retry_after(5)
@@ -68,7 +66,7 @@ pub(crate) fn barrier_status(cause: &WriteError) -> Status {
     match cause {
         WriteError::Unavailable { retry_after_ms, .. } => {
             let seconds = u32::try_from(retry_after_ms.div_ceil(1000)).unwrap_or(u32::MAX).max(1);
-            Status::timeout(NO_BARRIER).retry_after(seconds)
+            Status::timeout(NO_BARRIER).retry_after(seconds).with_origin(StatusOrigin::ReadBarrier)
         }
         _ => write_status(cause),
     }
@@ -82,7 +80,9 @@ pub fn after_possible_write(mut status: Status) -> Status {
     }
     match status.code {
         429 => Status::timeout(format!("the write may or may not have happened: {}", status.message)),
-        504 if status.message == NO_BARRIER => Status::timeout(NO_RESPONSE),
+        _ if status.origin == Some(StatusOrigin::ReadBarrier) => {
+            Status::timeout(NO_RESPONSE).with_origin(StatusOrigin::Store)
+        }
         _ => status,
     }
 }
@@ -130,8 +130,10 @@ mod tests {
     #[test]
     fn errors_that_a_tenant_can_cause_are_not_failures_of_the_store() {
         assert!(is_store_failure(&write_status(&WriteError::NoLeader)));
-        assert!(is_store_failure(&Status::timeout(NO_RESPONSE)));
+        let unknown = WriteError::Unavailable { retry_after_ms: 1, reason: String::new() };
+        assert!(is_store_failure(&write_status(&unknown)));
         for status in [
+            Status::unavailable(NO_LEADER),
             Status::internal(format!("failed calling webhook \"check\": {NO_LEADER}")),
             Status::unavailable(format!("error trying to reach service: {NO_LEADER}")),
             Status::timeout("request did not complete within requested timeout"),

@@ -98,8 +98,7 @@ impl Registry {
             let mut apply_patch = |old: &Document| self.patch_object(ctx, &target, old, patch);
             match self.guaranteed_update(ctx, &target, &mut apply_patch).await {
                 // The object was deleted after the lookup. Retry, so that the apply creates it.
-                Err(status)
-                    if is_apply && status.message == Status::not_found(&resource.gvr, name).message => {}
+                Err(status) if is_apply && status == Status::not_found(&resource.gvr, name) => {}
                 patched => return Ok(WrittenObject { object: patched?, created: false }),
             }
         }

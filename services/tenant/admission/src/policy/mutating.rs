@@ -340,7 +340,7 @@ fn json_patch(value: &Cel<'_>, versioned: &Document) -> Result<Option<Document>,
             None => Err("JSON Patch: the result is not an object".to_owned()),
         },
         // A failed `test` operation means that the patch is skipped.
-        Err(cause) if cause.to_string().ends_with("failed: test failed") => Ok(None),
+        Err(api_patch::PatchError::TestFailed(_)) => Ok(None),
         Err(cause) => Err(format!("JSON Patch: {cause}")),
     }
 }

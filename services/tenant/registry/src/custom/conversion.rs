@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use api_machinery::{Document, Status};
+use api_machinery::{Document, Status, StatusOrigin};
 use bytes::Bytes;
 use http::header::{ACCEPT, CONTENT_TYPE};
 use http::{Method, Request};
@@ -36,7 +36,10 @@ impl Registry {
     ) -> Result<Vec<Document>, Status> {
         let Some(first) = documents.first() else { return Ok(documents) };
         let prefix = format!("conversion webhook for {}, Kind={}", first.api_version(), first.kind());
-        let webhook_error = |detail: String| Status::internal(format!("{prefix} failed: {detail}"));
+        let failure = |text: String| {
+            Status::internal(format!("{prefix} {text}")).with_origin(StatusOrigin::ConversionWebhook)
+        };
+        let webhook_error = |detail: String| failure(format!("failed: {detail}"));
         let uid = Uuid::new_v4().to_string();
         let response = self
             .call_conversion_webhook(custom, desired_version, &uid, &documents)
@@ -46,15 +49,13 @@ impl Registry {
         if converted.len() != documents.len() {
             let actual = converted.len();
             let expected = documents.len();
-            return Err(Status::internal(format!("{prefix} returned {actual} objects, expected {expected}")));
+            return Err(failure(format!("returned {actual} objects, expected {expected}")));
         }
         let mut results = Vec::with_capacity(documents.len());
         for (index, (original, returned)) in documents.iter().zip(converted).enumerate() {
             let checked = check_converted(original, returned, desired_version);
             results.push(checked.map_err(|detail| {
-                Status::internal(format!(
-                    "{prefix} returned invalid converted object at index {index}: {detail}"
-                ))
+                failure(format!("returned invalid converted object at index {index}: {detail}"))
             })?);
         }
         Ok(results)

@@ -2,7 +2,7 @@
 
 use std::assert_matches;
 
-use api_machinery::{Document, FieldSelector};
+use api_machinery::{Document, FieldSelector, StatusOrigin};
 use serde_json::{Value, json};
 use tenant_client::{DeleteOptions, PatchRequest};
 use tenant_outbound::{CallLimits, Destination, Outbound, OutboundConnection, OutboundError};
@@ -672,7 +672,7 @@ async fn conversion_webhook_converts_reads_writes_and_watches() {
 
     converter.broken.store(true, Ordering::Relaxed);
     let refused = cluster.get(SECOND, "default/a").await.unwrap_err();
-    assert_eq!(refused.code, 500);
+    assert_eq!((refused.code, refused.origin), (500, Some(StatusOrigin::ConversionWebhook)));
     assert!(
         refused.message.contains("conversion webhook for example.com/v1, Kind=Widget failed: not today"),
         "{}",
