@@ -187,7 +187,8 @@ impl CloudProviders {
     ) -> Option<Arc<ConnectedProvider>> {
         let ProviderEndpoint { name, address, server_name } = endpoint;
         // This opens no connection yet.
-        let client = RemoteProvider::new(address, &server_name, &self.link.identity, Arc::new(self.link.clone()))
+        let brake = Arc::new(self.link.clone());
+        let client = RemoteProvider::new(address, &server_name, &self.link.identity, brake)
             .inspect_err(|error| {
                 tracing::error!(provider = name, error = %base_error::chain(error), "failed to add cloud provider");
             })

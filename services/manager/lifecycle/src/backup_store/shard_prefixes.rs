@@ -272,11 +272,11 @@ impl ManagerBucket {
         id: ClusterId,
         shard: &'a ShardName,
         _: &DeletionPermit<'_>,
-    ) -> BoxFuture<'a, Result<(), RecoveryError>> {
+    ) -> BoxFuture<'a, Result<(), BucketError>> {
         self.delete_copy_of_purged(id, shard)
     }
 
-    /// Like [`ManagerBucket::delete_backup`], for a copy that the cluster's purge has missed. The brake does not pause it.
+    /// Like [`ManagerBucket::delete_backup`], for a copy that a purge has missed. The brake does not pause it.
     pub fn delete_copy_of_purged<'a>(
         &'a self,
         id: ClusterId,
