@@ -1,5 +1,5 @@
 //! The state and the services that all parts of the manager share: configuration, database, fleet settings, fleet CA,
-//! change notifications, the lease for background work, mail, and the errors of the REST API.
+//! change notifications, the lease and the runner for background work, mail, and the errors of the REST API.
 //!
 //! Start reading at [`CoreState`]. The state of each other part dereferences to it.
 //!
@@ -25,6 +25,7 @@ pub mod provider_rules;
 pub mod rate_limit;
 pub mod reencrypt;
 pub mod refusals;
+pub mod runner;
 pub mod safeguards;
 pub mod secret;
 pub mod settings;

@@ -15,12 +15,12 @@ use fleet_model::access::OperatorGrant;
 use fleet_model::audit::{AuditPosition, AuditSink, AuditSinkKind, FlushAudit, ReadAudit};
 use fleet_model::{Cluster, merge_patch};
 use futures::future::BoxFuture;
-use futures::stream::{FuturesUnordered, StreamExt};
 use http::{Request, Uri, header};
 use manager_core::documents;
 use manager_core::encrypted_secret::EncryptedSecret;
 use manager_core::parties::party_of;
 use manager_core::problem::{self, ApiError, FieldErrors};
+use manager_core::runner::TaskRunner;
 use manager_db::{ClusterRow, Document, DocumentOwner};
 use manager_lifecycle::{LifecycleState, cell_calls};
 use manager_shares::{Job, Party, ShareLimiter};
@@ -231,43 +231,29 @@ impl DeliveryLimiter {
 
 /// Delivers the logs of all clusters that have a sink. Never returns. Run it under a lease.
 pub(crate) async fn run(state: Arc<LifecycleState>) {
-    let limiter = DeliveryLimiter::new();
-    let mut running = FuturesUnordered::new();
-    let mut caught_up = HashMap::<ClusterId, QueueVersions>::new();
-    let mut busy = std::collections::HashSet::new();
+    let limiter = Arc::new(DeliveryLimiter::new());
+    let mut runner = TaskRunner::default();
+    // It holds at most one message per task, because each round empties it.
+    let (sender, caught_up) = std::sync::mpsc::channel();
 
     loop {
-        // Deliveries use the database too, so they must be polled while this waits for it.
-        let mut listing = std::pin::pin!(async {
-            tokio::time::sleep(POLL_INTERVAL).await;
-            state.db.documents_of_all_owners::<StoredSink>().await
-        });
-        let listed = loop {
-            let (id, versions): (ClusterId, Option<QueueVersions>) = tokio::select! {
-                listed = &mut listing => break listed,
-                Some(finished) = running.next() => finished,
-            };
-            busy.remove(&id);
-            caught_up.extend(versions.map(|versions| (id, versions)));
-        };
+        let query = state.db.documents_of_all_owners::<StoredSink>();
+        let rows = runner.scan("list audit sinks", POLL_INTERVAL, query).await.unwrap_or_default();
+        let mut known: HashMap<ClusterId, QueueVersions> = caught_up.try_iter().collect();
 
-        let rows = listed.unwrap_or_else(|error| {
-            tracing::warn!(error = %base_error::chain(&error), "failed to list audit sinks");
-            Vec::new()
-        });
-
-        let mut known = std::mem::take(&mut caught_up);
         for row in rows.into_iter().filter(|row| row.value.sink.url.is_some()) {
             let DocumentOwner::Cluster(id) = row.owner else { continue };
-            if busy.insert(id) {
-                let state = &*state;
-                let limiter = &limiter;
-                let versions = known.remove(&id);
-                running.push(base_telemetry::in_cluster(id, async move {
-                    // The causes are logged where they are converted, and the next round tries again.
-                    (id, deliver(state, limiter, id, &row.value, versions).await.ok().flatten())
-                }));
-            }
+            let state = state.clone();
+            let limiter = limiter.clone();
+            let sender = sender.clone();
+            let versions = known.remove(&id);
+            let delivery = async move {
+                // The causes are logged where they are converted, and the next round tries again.
+                if let Ok(Some(versions)) = deliver(&state, &limiter, id, &row.value, versions).await {
+                    let _ = sender.send((id, versions));
+                }
+            };
+            runner.start(id, base_telemetry::in_cluster(id, delivery));
         }
     }
 }

@@ -5,7 +5,6 @@
 //!
 //! Not here: creating and changing webhooks (`rest/webhooks.rs`), and Kubernetes audit events (`audit_sinks`).
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,6 +21,7 @@ use http::{Request, header};
 use manager_core::encrypted_secret::EncryptedSecret;
 use manager_core::parties::party_of;
 use manager_core::problem::ApiError;
+use manager_core::runner::TaskRunner;
 use manager_core::time::saturating_add;
 use manager_core::{CoreState, secret};
 use manager_db::{DbError, Document, DocumentOwner, PendingEvent};
@@ -29,7 +29,6 @@ use manager_shares::{Job, Party, ShareLimiter};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tenant_outbound::{CallLimits, OutboundError};
-use tokio::task::{AbortHandle, JoinSet};
 
 /// Marks a secret whose key is encoded in base64.
 const SECRET_PREFIX: &str = "whsec_";
@@ -186,15 +185,11 @@ async fn publish_operations(state: &CoreState) -> Result<(), DbError> {
 /// Delivers the events of each webhook in a task of its own. Never returns. Run it under a lease.
 pub(crate) async fn run(state: Arc<CoreState>) {
     let limiter = ShareLimiter::new(MAX_CONCURRENT_REQUESTS_PER_SHARE).with_total(MAX_CONCURRENT_REQUESTS);
-    // Dropping the set ends the tasks when the lease is lost.
-    let mut tasks = JoinSet::new();
-    let mut active: HashMap<String, AbortHandle> = HashMap::new();
+    let mut runner = TaskRunner::<String>::default();
     let mut searched_until = state.now() - INTERRUPTION_LOOKBACK;
 
     loop {
         base_ticks::tick(POLL_INTERVAL).await;
-        while tasks.try_join_next().is_some() {}
-        active.retain(|_, task| !task.is_finished());
 
         // The change feed logs an outage of the database as a warning.
         if let Err(error) = publish_operations(&state).await {
@@ -208,7 +203,7 @@ pub(crate) async fn run(state: Arc<CoreState>) {
         }
 
         for due in state.db.due_webhooks(state.now()).await.unwrap_or_default() {
-            if active.contains_key(&due.id) {
+            if runner.is_running(&due.id) {
                 continue;
             }
 
@@ -216,12 +211,12 @@ pub(crate) async fn run(state: Arc<CoreState>) {
             let state = state.clone();
             let limiter = limiter.clone();
             let id = due.id.clone();
-            let delivery = base_telemetry::in_organization(due.organization, async move {
+            let delivery = job.run(async move {
                 if let Err(error) = deliver(&state, &limiter, due.organization, &due.id).await {
                     tracing::warn!(error = %base_error::chain(&error), "failed to deliver events to a webhook");
                 }
             });
-            active.insert(id, tasks.spawn(job.run(delivery)));
+            runner.start(id, base_telemetry::in_organization(due.organization, delivery));
         }
     }
 }

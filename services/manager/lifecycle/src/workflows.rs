@@ -8,7 +8,6 @@
 //! cancels running operations, so a phase that cells act on belongs in the cluster's directives, and a new workflow
 //! must be able to continue from it.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,11 +17,11 @@ use fleet_model::{Cluster, Operation, OperationKind, OperationState};
 use futures::future::BoxFuture;
 use manager_core::changefeed::Topic;
 use manager_core::problem::ApiError;
+use manager_core::runner::{StepLoop, StepOutcome, TaskRunner};
 use manager_db::{ClusterRow, DbError, OperationProgress, WorkflowStart};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use tokio::task::{AbortHandle, JoinSet};
 
 use crate::LifecycleState;
 use crate::operations::new_operation;
@@ -131,50 +130,23 @@ pub async fn start(
 
 /// Runs every workflow in a task of its own, so that a slow cluster delays no other. Never returns.
 pub(crate) async fn run(state: Arc<LifecycleState>) {
-    let mut changes = state.feed.subscribe(Topic::Clusters);
-    // Dropping the set ends the tasks when the lease is lost.
-    let mut tasks = JoinSet::new();
-    let mut active: HashMap<OperationId, AbortHandle> = HashMap::new();
+    let mut runner = TaskRunner::woken_by(state.feed.subscribe(Topic::Clusters));
     loop {
-        while tasks.try_join_next().is_some() {}
-        active.retain(|_, task| !task.is_finished());
-        let workflows = state.db.running_workflows(None).await.unwrap_or_else(|error| {
-            tracing::warn!(error = %base_error::chain(&error), "failed to list running workflows");
-            Vec::new()
-        });
-        for workflow in workflows {
+        let found = runner.scan("list workflows", SEARCH_INTERVAL, state.db.running_workflows(None)).await;
+        for workflow in found.unwrap_or_default() {
             // A kind from a newer release waits for a manager of that release.
             if let Some((_, step)) = WORKFLOWS.iter().find(|(kind, _)| kind.as_str() == workflow.kind) {
-                let id = workflow.id;
-                let work =
-                    || base_telemetry::in_cluster(workflow.cluster, run_to_end(state.clone(), id, *step));
-                active.entry(id).or_insert_with(|| tasks.spawn(work()));
+                let task = run_to_end(state.clone(), workflow.id, *step);
+                runner.start(workflow.id, base_telemetry::in_cluster(workflow.cluster, task));
             }
         }
-        let _ = tokio::time::timeout(SEARCH_INTERVAL, changes.changed()).await;
     }
 }
 
 /// Repeats `step` until the operation has ended.
 pub async fn run_to_end(state: Arc<LifecycleState>, id: OperationId, step: StepFunction) {
-    let mut delays = STEP_BACKOFF.delays();
-    loop {
-        match advance(&state, id, step).await {
-            Ok(StepOutcome::Ended) => return,
-            Ok(StepOutcome::Progressed) => delays.reset(),
-            Ok(StepOutcome::Waiting) => {}
-            Err(error) => {
-                tracing::warn!(operation = %id, error = %base_error::chain(&error), "failed to advance workflow");
-            }
-        }
-        tokio::time::sleep(delays.next_delay()).await;
-    }
-}
-
-enum StepOutcome {
-    Ended,
-    Progressed,
-    Waiting,
+    let mut steps = StepLoop::new("advance workflow", STEP_BACKOFF);
+    while steps.take(Box::pin(advance(&state, id, step))).await {}
 }
 
 async fn advance(

@@ -18,6 +18,7 @@ use fleet_model::replication::{CellState, plan};
 use fleet_model::shard::{MovingCluster, OrganizationShard, ShardInfo, ShardMovePhase, ShardName};
 use futures::future::BoxFuture;
 use manager_core::problem::ApiError;
+use manager_core::runner::TaskRunner;
 use manager_db::{CellRow, ClusterRow, DbError};
 use manager_lifecycle::backup_store::bucket::ManagerBucket;
 use manager_lifecycle::driver::{DriveError, drive_soon};
@@ -26,7 +27,6 @@ use manager_lifecycle::replication::{maintenance, observed_cells, observed_repli
 use manager_lifecycle::{LifecycleState, cell_resync};
 use manager_recovery::backup_verification::{self, Attempt};
 use manager_recovery::journal;
-use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
 use tonic::Code;
 
@@ -125,35 +125,30 @@ fn no_shared_cell(shard: &ShardName) -> String {
 struct TrackedMove {
     phase: ShardMovePhase,
     phase_since: Instant,
-    /// The last attempt of a step, and its start.
-    attempt: Option<(AbortHandle, Instant)>,
+    /// The start of the last attempt of a step.
+    attempted_at: Option<Instant>,
 }
 
 impl TrackedMove {
-    fn is_running(&self) -> bool {
-        self.attempt.as_ref().is_some_and(|(task, _)| !task.is_finished())
-    }
-
-    fn counts_against_limit(&self) -> bool {
+    fn counts_against_limit(&self, is_running: bool) -> bool {
         match self.phase {
             ShardMovePhase::Moving => self.phase_since.elapsed() < SLOW_MOVE_THRESHOLD,
-            ShardMovePhase::Copying | ShardMovePhase::Verifying => self.is_running(),
+            ShardMovePhase::Copying | ShardMovePhase::Verifying => is_running,
         }
     }
 }
 
 /// Never returns. Run it under a lease: dropping it cancels the steps, and the next holder repeats them.
 pub(crate) async fn run(state: Arc<LifecycleState>) {
-    let mut tasks = JoinSet::new();
+    let mut runner = TaskRunner::default();
     let mut tracked = HashMap::new();
     loop {
-        tokio::time::sleep(if tracked.is_empty() { IDLE_ROUND_INTERVAL } else { ROUND_INTERVAL }).await;
-        while tasks.try_join_next().is_some() {}
-        match state.db.moving_clusters(None).await {
-            Ok(clusters) => start_steps(&state, clusters, &mut tracked, &mut tasks),
-            Err(error) => {
-                tracing::warn!(error = %base_error::chain(&error), "failed to check for clusters that change their shard");
-            }
+        let interval = if tracked.is_empty() { IDLE_ROUND_INTERVAL } else { ROUND_INTERVAL };
+        let query = state.db.moving_clusters(None);
+        if let Some(clusters) =
+            runner.scan("list the clusters that change their shard", interval, query).await
+        {
+            start_steps(&state, clusters, &mut tracked, &mut runner);
         }
     }
 }
@@ -163,27 +158,27 @@ fn start_steps(
     state: &Arc<LifecycleState>,
     mut clusters: Vec<MovingCluster>,
     tracked: &mut HashMap<ClusterId, TrackedMove>,
-    tasks: &mut JoinSet<()>,
+    runner: &mut TaskRunner<ClusterId>,
 ) {
     let now = Instant::now();
     let ids: BTreeSet<ClusterId> = clusters.iter().map(|cluster| cluster.id).collect();
-    tracked.retain(|id, entry| ids.contains(id) || entry.is_running());
+    tracked.retain(|id, _| ids.contains(id) || runner.is_running(id));
     for &MovingCluster { id, phase, .. } in &clusters {
-        let entry = tracked.entry(id).or_insert(TrackedMove { phase, phase_since: now, attempt: None });
+        let entry = tracked.entry(id).or_insert(TrackedMove { phase, phase_since: now, attempted_at: None });
         if entry.phase != phase {
             entry.phase = phase;
             entry.phase_since = now;
         }
     }
 
-    let last_attempt = |entry: &TrackedMove| entry.attempt.as_ref().map(|(_, started)| *started);
-    clusters.sort_by_key(|cluster| tracked.get(&cluster.id).and_then(last_attempt));
-    let mut active = tracked.values().filter(|entry| entry.counts_against_limit()).count();
+    clusters.sort_by_key(|cluster| tracked.get(&cluster.id).and_then(|entry| entry.attempted_at));
+    let mut active =
+        tracked.iter().filter(|(id, entry)| entry.counts_against_limit(runner.is_running(id))).count();
     for MovingCluster { id, phase, problem, .. } in clusters {
-        let Some(entry) = tracked.get_mut(&id).filter(|entry| !entry.is_running()) else { continue };
+        let Some(entry) = tracked.get_mut(&id).filter(|_| !runner.is_running(&id)) else { continue };
         if phase != ShardMovePhase::Moving {
             let has_just_failed =
-                problem.is_some() && last_attempt(entry).is_some_and(|at| now < at + RETRY_INTERVAL);
+                problem.is_some() && entry.attempted_at.is_some_and(|at| now < at + RETRY_INTERVAL);
             if has_just_failed || active >= MAX_CONCURRENT_MOVES {
                 continue;
             }
@@ -191,12 +186,13 @@ fn start_steps(
         }
 
         let state = state.clone();
-        let task = tasks.spawn(base_telemetry::in_cluster(id, async move {
+        let step = async move {
             if let Err(error) = advance(&state, id).await {
                 tracing::warn!(error = %base_error::chain(&error), "failed to record the state of a move");
             }
-        }));
-        entry.attempt = Some((task, now));
+        };
+        runner.start(id, base_telemetry::in_cluster(id, step));
+        entry.attempted_at = Some(now);
     }
 }
 

@@ -7,7 +7,6 @@
 //!
 //! Not here: taking snapshots and creating volumes (`cloud-controllers`).
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,8 +17,8 @@ use fleet_model::volume_snapshots::{CopyProgress, VolumeCopyQuery};
 use fleet_model::{Cluster, ClusterState, OperationState, VolumeCopies, VolumeCopy};
 use manager_core::changefeed::Topic;
 use manager_core::problem::ApiError;
+use manager_core::runner::{StepLoop, StepOutcome, TaskRunner};
 use manager_db::{DbError, OperationProgress, VolumeCopiesRow, volume_copy_operation};
-use tokio::task::{AbortHandle, JoinSet};
 
 use super::accounts;
 use crate::{LifecycleState, cell_calls};
@@ -106,52 +105,29 @@ pub(super) async fn directives(state: &LifecycleState, cluster: ClusterId) -> Re
 
 /// Follows the copies of each fork in a task of its own, so that a slow cluster delays no other. Never returns.
 pub(crate) async fn run(state: Arc<LifecycleState>) {
-    let mut changes = state.feed.subscribe(Topic::Clusters);
-    // Dropping the set ends the tasks when the lease is lost.
-    let mut tasks = JoinSet::new();
-    let mut active: HashMap<ClusterId, AbortHandle> = HashMap::new();
+    let mut runner = TaskRunner::woken_by(state.feed.subscribe(Topic::Clusters));
     loop {
-        while tasks.try_join_next().is_some() {}
-        active.retain(|_, task| !task.is_finished());
-        let rows = state.db.all_volume_copies().await.unwrap_or_else(|error| {
-            tracing::warn!(error = %base_error::chain(&error), "failed to list the copies of volumes");
-            Vec::new()
-        });
-        for fork in rows.into_iter().map(|row| row.fork) {
-            let work = || base_telemetry::in_cluster(fork, follow(state.clone(), fork));
-            active.entry(fork).or_insert_with(|| tasks.spawn(work()));
+        let rows = runner.scan("list volume copies", SEARCH_INTERVAL, state.db.all_volume_copies()).await;
+        for row in rows.unwrap_or_default() {
+            runner.start(row.fork, base_telemetry::in_cluster(row.fork, follow(state.clone(), row.fork)));
         }
-        let _ = tokio::time::timeout(SEARCH_INTERVAL, changes.changed()).await;
     }
 }
 
 async fn follow(state: Arc<LifecycleState>, fork: ClusterId) {
-    let mut delays = STEP_BACKOFF.delays();
+    let mut steps = StepLoop::new("copy volumes", STEP_BACKOFF);
     let mut reported = None;
-    loop {
-        match step(&state, fork, reported.as_ref()).await {
-            Ok(None) => return,
-            Ok(progress) if progress == reported => {}
-            Ok(progress) => {
-                reported = progress;
-                delays.reset();
-            }
-            Err(error) => {
-                tracing::warn!(error = %base_error::chain(&error), "failed to copy volumes; will retry")
-            }
-        }
-        tokio::time::sleep(delays.next_delay()).await;
-    }
+    while steps.take(Box::pin(step(&state, fork, &mut reported))).await {}
 }
 
-/// Takes one step, and returns the progress that the operation shows. `None` means that the copies have ended.
+/// Takes one step. `reported` is the progress that the operation shows.
 async fn step(
     state: &LifecycleState,
     fork: ClusterId,
-    reported: Option<&OperationProgress>,
-) -> Result<Option<OperationProgress>, DbError> {
+    reported: &mut Option<OperationProgress>,
+) -> Result<StepOutcome, DbError> {
     let rows = state.db.volume_copies_of(fork).await?;
-    let Some(mut row) = rows.into_iter().find(|row| row.fork == fork) else { return Ok(None) };
+    let Some(mut row) = rows.into_iter().find(|row| row.fork == fork) else { return Ok(StepOutcome::Ended) };
 
     let mut progress = advance(state, &mut row).await?;
     let age = state.time.clock.confirmed_time().duration_since(row.created_at);
@@ -159,17 +135,19 @@ async fn step(
         progress = failed(&format!("gave up after {MAX_COPY_HOURS} hours of {}", progress.message));
     }
 
-    if reported != Some(&progress) {
+    let has_changed = reported.as_ref() != Some(&progress);
+    if has_changed {
         state.db.update_operation(volume_copy_operation(fork), &progress, state.now()).await?;
         state.changes.notify();
     }
     if progress.state == OperationState::Running {
-        return Ok(Some(progress));
+        *reported = Some(progress);
+        return Ok(if has_changed { StepOutcome::Progressed } else { StepOutcome::Waiting });
     }
 
     state.db.delete_volume_copies(&row).await?;
     state.changes.notify();
-    Ok(None)
+    Ok(StepOutcome::Ended)
 }
 
 fn failed(reason: &str) -> OperationProgress {

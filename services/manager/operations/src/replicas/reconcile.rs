@@ -15,9 +15,9 @@ use fleet_model::placement::rebalance::{RebalanceStatus, plan_repair};
 use fleet_model::replication::{CellState, plan};
 use futures::future::BoxFuture;
 use manager_core::changefeed::Topic;
+use manager_core::runner::TaskRunner;
 use manager_db::{DbError, ReplicaPlacement};
 use manager_lifecycle::replication::{observed_cells, observed_replicas};
-use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::rebalance::Rebalancer;
@@ -47,9 +47,9 @@ type Topology = Vec<(CellId, String, String, CellState, bool)>;
 /// The loop's state between rounds. Dropping it cancels the changes' tasks; the next lease holder resumes them.
 #[derive(Default)]
 pub struct Reconciler {
-    tasks: JoinSet<()>,
+    runner: TaskRunner<ClusterId>,
     /// The changes that have a task, with their start times.
-    running: HashMap<ClusterId, (tokio::task::Id, Instant)>,
+    running: HashMap<ClusterId, Instant>,
     /// The clusters that need a change that has not started, as last read.
     waiting: BTreeMap<ClusterId, ReplicaPlacement>,
     /// The last waiting cluster that was planned. The next round continues after it.
@@ -126,20 +126,18 @@ impl Reconciler {
 
     /// Gives each change a task. Returns the number of changes that can be expected to be copying data.
     fn run_changes(&mut self, state: &Arc<OperationsState>, changing: &[ReplicaPlacement]) -> usize {
-        while let Some(ended) = self.tasks.try_join_next_with_id() {
-            let task = ended.map_or_else(|error| error.id(), |(task, ())| task);
-            self.running.retain(|_, (running, _)| *running != task);
-        }
+        self.running.retain(|cluster, _| self.runner.is_running(cluster));
         let mut active = 0;
         for placement in changing {
-            let (_, since) = self.running.entry(placement.cluster).or_insert_with(|| {
+            let since = self.running.entry(placement.cluster).or_insert_with(|| {
                 let state = state.clone();
                 let cluster = placement.cluster;
-                let task = self.tasks.spawn(base_telemetry::in_cluster(cluster, async move {
+                let task = async move {
                     change::run(&state, cluster).await;
                     state.replication.wake.notify_one();
-                }));
-                (task.id(), Instant::now())
+                };
+                self.runner.start(cluster, base_telemetry::in_cluster(cluster, task));
+                Instant::now()
             });
             // A change that waits for an unreachable cell must not hold up the others.
             let can_copy = placement.replicas.joining.iter().all(|cell| state.observed.can_write(*cell));
