@@ -167,6 +167,12 @@ fn user_errors_have_a_message_and_an_exit_code() -> Result<()> {
     with_developer(user_errors_are_reported)
 }
 
+#[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
+fn an_old_client_is_warned() -> Result<()> {
+    with_developer(warning_about_the_version)
+}
+
 fn start_fleet() -> Result<TestFleet> {
     let extra_args = vec!["--local-machines-for=acme".to_owned()];
     TestFleet::start(FleetOptions { demo: false, extra_args, ..FleetOptions::default() })
@@ -658,7 +664,8 @@ fn tables_fit_only_a_terminal(ann: &CliUser<'_>) -> Result<()> {
 }
 
 /// Every response says which clients the fleet supports.
-fn an_old_client_is_warned(ann: &CliUser<'_>) -> Result<()> {
+fn warning_about_the_version(fleet: &TestFleet) -> Result<()> {
+    let ann = CliUser::new(fleet, "ann")?;
     let versions = ann.run("version -o json")?;
     ensure!(versions.err.is_empty(), "{}", versions.err);
     let versions = versions.json()?;
@@ -764,7 +771,6 @@ fn user_errors_are_reported(fleet: &TestFleet) -> Result<()> {
     output_errors_are_handled(&ann)?;
     invalid_ca_files(fleet)?;
     tables_fit_only_a_terminal(&ann)?;
-    an_old_client_is_warned(&ann)?;
 
     // An unreachable fleet.
     let offline_user = CliUser::new(fleet, "away")?;

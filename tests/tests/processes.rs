@@ -371,8 +371,14 @@ fn provider_runs_its_program_until_it_is_removed(machine: &Machine) -> Result<()
     wait_until("the program is restarted", || starts() >= 2)?;
     provider.stop()?;
 
-    let mut too_new = machine.command("provider run --config provider.yaml")?;
-    ensure!(too_new.env("ROADSTEAD_TEST_VERSION", "9.0.0,8,9").status()?.code() == Some(78));
+    let record_file = machine.0.join("provider/member.json");
+    let record = fs::read_to_string(&record_file)?;
+    let mut too_new: Value = serde_json::from_str(&record)?;
+    too_new["settings"]["format"] = 99.into();
+    fs::write(&record_file, too_new.to_string())?;
+    machine.fails("provider run --config provider.yaml", 78, "the fleet uses format 99")?;
+    fs::write(&record_file, record)?;
+
     machine.ok("fleet remove provider aws --yes")?;
     machine.fails("provider run --config provider.yaml", 78, "was removed from the fleet")
 }

@@ -19,7 +19,20 @@ const MAX_REVOCATION_DELAY: Duration = Duration::from_secs(1);
 /// the pause that is allowed.
 const OBSERVATION_TIME: Duration = Duration::from_secs(4);
 
+const OTHER_VERSION: &str = "ROADSTEAD_TEST_VERSION=9.0.0,9,9";
+
 pub fn bad_joins_are_refused(fleet: &mut ProductionFleet) -> Result<()> {
+    check_joins(fleet, true)
+}
+
+/// Like [`bad_joins_are_refused`], for a binary that must ignore the request to report another version.
+pub fn bad_joins_are_refused_by_the_package(fleet: &mut ProductionFleet) -> Result<()> {
+    let version = fleet.lab.run(&format!("{OTHER_VERSION} roadstead --version"))?;
+    ensure!(version == fleet.lab.run("roadstead --version")?, "the binary claims to be {version}");
+    check_joins(fleet, false)
+}
+
+fn check_joins(fleet: &ProductionFleet, is_debug_build: bool) -> Result<()> {
     let lab = &fleet.lab;
     let join = |role: &str| -> Result<String> {
         let command = lab.run(&format!("roadstead fleet token create --role {role} --zone a"))?;
@@ -29,14 +42,15 @@ pub fn bad_joins_are_refused(fleet: &mut ProductionFleet) -> Result<()> {
 
     let valid = join("cell")?;
     let hash = valid.split(' ').find(|word| word.starts_with("sha256:")).context("no CA hash")?;
-    for (command, expected) in [
+    let cases = [
         (join("gateway")?.replace("gateway join", "cell join"), "gateway"),
         (valid.replace(hash, &format!("sha256:{}", "0".repeat(64))), "hash"),
         (format!("{valid} --name cell-1"), "cell-1"),
         (format!("{valid} --advertise 10.77.0.99"), "10.77.0.99"),
         (format!("FAKETIME=+2h {valid}"), "clock"),
-        (format!("ROADSTEAD_TEST_VERSION=9.0.0,9,9 {valid}"), "format"),
-    ] {
+    ];
+    let other_format = is_debug_build.then(|| (format!("{OTHER_VERSION} {valid}"), "format"));
+    for (command, expected) in cases.into_iter().chain(other_format) {
         let output = lab.run_on("gateway-1", &format!("if {command} 2>&1; then exit 1; fi"))?;
         ensure!(output.contains(expected) && output.lines().count() == 1, "{command}: {output}");
     }

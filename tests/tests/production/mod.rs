@@ -69,11 +69,14 @@ fn fleet_in_three_zones_survives_every_event_long() -> Result<()> {
     run_on_new_fleet(|fleet| run_events(fleet, &EVENTS))
 }
 
-/// Only a debug build can play a bad release, so that event is left out.
+/// Only a debug build can play another release, so the events that need one are left out.
 #[test]
 #[ignore = "needs the packaged binary; run `cargo xtask test --dist`"]
-fn packaged_fleet_survives_failures_upgrades_and_disasters() -> Result<()> {
-    let events: Vec<_> = EVENTS.into_iter().filter(|(name, _)| *name != "bad-release").collect();
+fn packaged_fleet_survives_failures_and_disasters() -> Result<()> {
+    let mut events: Vec<(&str, Event)> = vec![("refusals", failures::bad_joins_are_refused_by_the_package)];
+    events.extend(
+        EVENTS.into_iter().filter(|(name, _)| !["refusals", "upgrade", "bad-release"].contains(name)),
+    );
     run_on_new_fleet(|fleet| run_events(fleet, &events))
 }
 

@@ -17,9 +17,10 @@ use crate::{
     terraform, workspace,
 };
 
-/// The tests that also run with the packaged binary. It lacks the fault injection of `containment`, and has a test of
-/// its own in `production`.
-const REPEATED_WITH_PACKAGE: &str = "package(end-to-end) and not test(/^(containment|production)::/)";
+/// The tests that also run with the packaged binary. It lacks the fault injection of `containment`, cannot report
+/// another version, and has a test of its own in `production`.
+const REPEATED_WITH_PACKAGE: &str = "package(end-to-end) and not test(/^(containment|production)::/) \
+    and not test(an_old_client_is_warned) and not test(a_finalized_format_refuses_the_previous_version)";
 
 #[derive(Debug, clap::Args)]
 pub struct TestOptions {

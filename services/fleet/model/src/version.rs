@@ -32,7 +32,8 @@ pub fn needs_migration(format: u32) -> bool {
 pub const MIGRATION_ADVICE: &str = "to upgrade while the fleet serves, first upgrade it to 0.2.0 and run `roadstead \
     fleet finalize`. Otherwise stop all members, and run `roadstead fleet migrate` on a manager's machine";
 
-/// Makes this binary report another version, as `VERSION,MIN_FORMAT,MAX_FORMAT`. Only for upgrade tests.
+/// Makes a debug build report another version, as `VERSION,MIN_FORMAT,MAX_FORMAT`, for upgrade tests. Other builds
+/// ignore it, because a false format would let them open data that they do not understand.
 pub const TEST_OVERRIDE_VARIABLE: &str = "ROADSTEAD_TEST_VERSION";
 
 /// The version of a binary.
@@ -50,7 +51,8 @@ impl BuildVersion {
     /// Returns the version of the running binary.
     pub fn current() -> &'static BuildVersion {
         static CURRENT: LazyLock<BuildVersion> = LazyLock::new(|| {
-            let overridden = std::env::var(TEST_OVERRIDE_VARIABLE).ok();
+            let overridden =
+                if cfg!(debug_assertions) { std::env::var(TEST_OVERRIDE_VARIABLE).ok() } else { None };
             overridden.as_deref().and_then(parse_override).unwrap_or_else(|| BuildVersion {
                 version: env!("CARGO_PKG_VERSION").to_owned(),
                 min_format: OLDEST_PEER_FORMAT,
