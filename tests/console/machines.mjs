@@ -277,14 +277,15 @@ function machines({ watched, directory, kubectl }) {
         await button(page, "Apply brake").click();
         await field(page, "Reason").fill("incident 7");
         await submitDialog(page, "Apply");
-        await page.getByText(/The brake has been applied since .*incident 7/).waitFor();
+        await page.getByText(/since .*incident 7/).waitFor();
+        await page.getByText("roadstead fleet brake release", { exact: true }).waitFor();
         await button(page, "Release brake").click();
         await submitDialog(page, "Release");
         await button(page, "Apply brake").waitFor();
       },
     ],
     [
-      "a finding offers the choice that ends it",
+      "each stop offers the command that ends it",
       async () => {
         const status = await page.evaluate(async () => (await fetch("/api/v1/fleet/status")).json());
         const { id } = status.members.find(({ name }) => name === "cell-2");
@@ -292,39 +293,66 @@ function machines({ watched, directory, kubectl }) {
           { id: "88b1", host: "host-2", is_copy: false },
           { id: "5f0c", host: "host-9", is_copy: true },
         ];
-        const findings = [
-          {
-            safeguard: "member-identity",
-            remedy: { member_id: id, disks },
-            message:
-              "cell cell-2: disk 5f0c on host-9 is an old or cloned copy of disk 88b1 on host-2, and does not serve",
-          },
-          {
-            safeguard: "backup-history",
-            remedy: { can_accept_state: true, organization: "demo", cluster_name: "triple" },
-            message:
-              "cluster demo/triple on cell cell-2: its backup is paused until `roadstead fleet cluster accept-state`",
-          },
-        ];
+        const triple = { organization: "demo", cluster_name: "triple" };
+        const problems = [
+          { stop: "disk-copy", member_id: id, disks },
+          { stop: "replicas-tied", ...triple, cells: ["cell-1", "cell-3"] },
+          { stop: "backup-conflict", ...triple, can_accept_state: true },
+          { stop: "replica-set-aside", ...triple },
+          { stop: "replicas-lost", ...triple },
+          { stop: "quarantined", ...triple },
+          { stop: "organization-quarantined", organization: "demo" },
+          { stop: "quorum-lost" },
+        ].map((remedy) => ({
+          alert: "RoadsteadTest",
+          message: `the cause of ${remedy.stop}`,
+          remedy: { ...remedy, command: `roadstead ${remedy.stop}`, kept: "Some.", lost: `Loss of ${remedy.stop}.` },
+        }));
+        const survivor = { cluster: "1", epoch: 0, cell: "cell-1", revision: 7 };
+        const plan = { clusters: [{ id: "1", organization: "demo", name: "triple", survivor }] };
         const requests = [];
-        await page.route("**/fleet/status", (route) => route.fulfill({ json: { ...status, findings } }));
-        await page.route(/\/(choose-disk|accept-state)$/, (route) => {
-          requests.push([new URL(route.request().url()).pathname, route.request().postDataJSON()?.disk]);
-          return route.fulfill({ status: 204 });
+        const commands = /\/(choose-disk|choose-replica|accept-state|dismiss-copy|rebuild|release|quorum-recovery)$/;
+        await page.route("**/fleet/status", (route) => route.fulfill({ json: { ...status, problems } }));
+        await page.route(commands, (route) => {
+          if (route.request().method() === "GET") return route.fulfill({ json: plan });
+          requests.push([new URL(route.request().url()).pathname, route.request().postDataJSON()]);
+          return route.fulfill({ json: { failures: [] } });
         });
 
         await button(page, "Choose disk").click();
         await page.getByRole("radio", { name: /88b1 on host-2/ }).check();
         await checkPage("choose-disk");
         await submitDialog(page, "Use this disk");
-        await button(page, "Accept state").click();
-        await field(page, "Type triple to confirm").fill("triple");
-        await submitDialog(page, "Accept");
+        await button(page, "Choose replica").click();
+        await page.getByRole("radio", { name: /on cell-3/ }).check();
+        await submitDialog(page, "Use this replica");
+        for (const [label, preview, typed, confirm] of [
+          ["Accept state", "Loss of backup-conflict.", "triple", "Accept"],
+          ["Dismiss copy", "Loss of replica-set-aside.", "triple", "Dismiss"],
+          ["Rebuild from backup", "Loss of replicas-lost.", "triple", "Rebuild"],
+          ["Release cluster", "Loss of quarantined.", "triple", "Release"],
+          ["Release organization", "Loss of organization-quarantined.", undefined, "Release"],
+          ["Recover quorum", "demo/triple continues from revision 7 on cell-1.", "recover", "Recover"],
+        ]) {
+          await button(page, label).click();
+          await page.getByRole("alertdialog").getByText(preview).waitFor();
+          if (typed) await field(page, `Type ${typed} to confirm`).fill(typed);
+          await submitDialog(page, confirm);
+        }
+        await checkPage("stops");
         await page.unroute("**/fleet/status");
+        await page.unroute(commands);
 
+        const cluster = "/api/v1/organizations/demo/clusters/triple";
         assert.deepEqual(requests, [
-          [`/api/v1/fleet/members/${id}/choose-disk`, "88b1"],
-          ["/api/v1/organizations/demo/clusters/triple/accept-state", undefined],
+          [`/api/v1/fleet/members/${id}/choose-disk`, { disk: "88b1" }],
+          [`${cluster}/choose-replica`, { cell: "cell-3" }],
+          [`${cluster}/accept-state`, null],
+          [`${cluster}/dismiss-copy`, null],
+          [`${cluster}/rebuild`, null],
+          [`${cluster}/release`, null],
+          ["/api/v1/organizations/demo/release", null],
+          ["/api/v1/fleet/quorum-recovery", { survivors: [survivor] }],
         ]);
       },
     ],

@@ -32,6 +32,8 @@ import type {
   Organization,
   OrganizationShard,
   Page,
+  QuorumRecoveryPlan,
+  QuorumRecoveryResult,
   RebalanceStatus,
   Receipt,
   RecoveryStatus,
@@ -42,6 +44,7 @@ import type {
   Session,
   ShardInfo,
   StorageStatus,
+  SurvivingReplica,
   Undelete,
   UpdateCluster,
   UpdateNodePool,
@@ -258,6 +261,16 @@ export const chooseDisk = (member: string, disk: string) =>
   request<void>(`/fleet/members/${seg(member)}/choose-disk`, { method: "POST", body: { disk } });
 export const acceptClusterState = (o: string, c: string) =>
   request<Cluster>(`${cluster(o, c)}/accept-state`, { method: "POST" });
+export const dismissCopy = (o: string, c: string) =>
+  request<Cluster>(`${cluster(o, c)}/dismiss-copy`, { method: "POST" });
+export const chooseReplica = (o: string, c: string, cell: string) =>
+  request<Cluster>(`${cluster(o, c)}/choose-replica`, { method: "POST", body: { cell } });
+export const rebuildCluster = (o: string, c: string) =>
+  request<RecoveryStatus>(`${cluster(o, c)}/rebuild`, { method: "POST" });
+export const releaseOrganization = (o: string) => request<unknown>(`${org(o)}/release`, { method: "POST" });
+export const previewQuorumRecovery = () => request<QuorumRecoveryPlan>("/fleet/quorum-recovery");
+export const recoverQuorum = (survivors: SurvivingReplica[]) =>
+  request<QuorumRecoveryResult>("/fleet/quorum-recovery", { method: "POST", body: { survivors } });
 export const applyBrake = (reason: string) => request<unknown>("/fleet/brake", { method: "POST", body: { reason } });
 export const releaseBrake = () => request<void>("/fleet/brake", { method: "DELETE" });
 export const confirmClock = () =>

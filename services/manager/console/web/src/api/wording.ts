@@ -17,11 +17,7 @@ const RULES: readonly (readonly [RegExp, string])[] = [
   [/run `roadstead fleet org notify-retained-volumes`/g, "choose “Notify admins”"],
   [/see `roadstead org retained-volume`/g, "see its Deleted clusters"],
   [/run `roadstead fleet finalize`/g, "finalize the upgrade"],
-  [/run `roadstead fleet confirm-clock`/g, "confirm the clock under Maintenance"],
   [/run `roadstead cell drain[^`]*`/g, "drain the cell"],
-  [/`roadstead fleet brake release` resumes/g, "releasing the brake resumes"],
-  [/with `roadstead fleet choose-disk[^`]*`/g, "with “Choose disk” under Maintenance"],
-  [/until `roadstead fleet cluster accept-state`/g, "until you accept its state under Maintenance"],
   [/with `roadstead fleet token create[^`]*`/g, "with an enrollment token"],
 ];
 

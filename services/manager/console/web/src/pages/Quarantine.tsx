@@ -39,12 +39,11 @@ export function QuarantineNote({ org, cluster }: { org: string; cluster: Cluster
 }
 
 export function QuarantinedClusters({ status }: { status: FleetStatus }) {
-  const { operator } = useIdentity();
   const clusters = status.isolation?.quarantined ?? [];
   if (clusters.length === 0) return null;
   return (
     <Card title="Quarantined clusters">
-      <Table label="Quarantined clusters" head={["Cluster", "Organization", "Age", "Runs on", "Reason", ""]}>
+      <Table label="Quarantined clusters" head={["Cluster", "Organization", "Age", "Runs on", "Reason"]}>
         {clusters.map(({ id, organization, name, quarantine, effective_isolation }) => (
           <tr key={id}>
             <th scope="row">
@@ -58,7 +57,6 @@ export function QuarantinedClusters({ status }: { status: FleetStatus }) {
             </td>
             <td>{effective_isolation} cells</td>
             <td className="message">{reason(quarantine)}</td>
-            <td className="row-actions">{operator && <Release org={organization} id={id} name={name} />}</td>
           </tr>
         ))}
       </Table>

@@ -1,16 +1,15 @@
-/** The brake, the safeguards' findings with the choices that end them, and the safeguards' modes. */
+/** The brake, the stops with their commands, and the safeguards' modes. */
 
 import { useState } from "react";
 import * as calls from "../../api/calls";
-import type { FindingRemedy, FleetMember, FleetStatus } from "../../api/types";
+import type { FleetStatus } from "../../api/types";
 import { forConsole } from "../../api/wording";
 import { Button, Card, Note, TextField } from "../../ui/basics";
-import { RadioField } from "../../ui/controls";
 import type { FieldSpec } from "../../ui/fields";
 import { ConfirmDialog, FormDialog } from "../../ui/overlays";
-import { formatTime } from "../../ui/units";
 import { refreshFleet } from "../Polled";
 import { ResourceCard } from "../Resource";
+import { StopRemedy } from "./Stops";
 
 const safeguards: readonly FieldSpec[] = [
   ["fleet_owner", "Stop a copy of the fleet"],
@@ -31,76 +30,32 @@ export function Safeguards() {
 }
 
 export function DataSafety({ status }: { status: FleetStatus }) {
-  const { brake, findings = [] } = status;
+  const { brake, findings = [], problems } = status;
+  // A clock that was set back stops nothing, but can be confirmed too.
+  const clockFindings = findings.filter(({ safeguard }) => safeguard === "clock");
   const actions = (
     <>
-      {findings.some(({ safeguard }) => safeguard === "clock") && <ConfirmClock />}
-      {brake ? <ReleaseBrake key={brake.applied_at} /> : <ApplyBrake />}
+      {clockFindings.length > 0 && !clockFindings.some(({ remedy }) => remedy?.stop) && <ConfirmClock />}
+      {!brake && <ApplyBrake />}
     </>
   );
   return (
     <Card title="Data safety" actions={actions}>
-      {brake ? (
-        <Note tone="bad">
-          The brake has been applied since {formatTime(brake.applied_at)}: {brake.reason}
-        </Note>
-      ) : (
+      {!brake && (
         <p>
           The brake is released. Apply it during an incident, so that nothing is purged, pruned or deleted in a cloud.
         </p>
       )}
-      {findings.map(({ message, remedy = {} }) => (
-        <Note key={message} tone="bad">
-          <p>{forConsole(message)}</p>
-          <ChooseDisk remedy={remedy} members={status.members} />
-          <AcceptState remedy={remedy} />
-        </Note>
-      ))}
+      {problems.map(
+        ({ message, remedy }) =>
+          remedy && (
+            <Note key={message} tone="bad">
+              <p>{forConsole(message)}</p>
+              <StopRemedy remedy={remedy} />
+            </Note>
+          ),
+      )}
     </Card>
-  );
-}
-
-function ChooseDisk({ remedy, members }: { remedy: FindingRemedy; members: readonly FleetMember[] }) {
-  const [chosen, setChosen] = useState("");
-  const member = members.find(({ id }) => id === remedy.member_id);
-  if (!member) return null;
-
-  const options = (remedy.disks ?? []).map(({ id, host, is_copy }) => ({
-    value: id,
-    text: `${id} on ${host}`,
-    hint: is_copy
-      ? "The old or cloned disk, which lacks later writes. Stop the process on the other disk first."
-      : "The disk that the fleet uses now.",
-  }));
-  return (
-    <FormDialog
-      title={`Choose the disk of ${member.role} ${member.name}`}
-      trigger={<Button>Choose disk</Button>}
-      submit="Use this disk"
-      disabled={!chosen}
-      onOpen={() => setChosen("")}
-      onSubmit={() => calls.chooseDisk(member.id, chosen).then(refreshFleet)}
-    >
-      <p>The member's other disks are refused, and keep their files.</p>
-      <RadioField label="Disk" options={options} value={chosen} onChange={setChosen} />
-    </FormDialog>
-  );
-}
-
-function AcceptState({ remedy: { can_accept_state, organization, cluster_name: name } }: { remedy: FindingRemedy }) {
-  if (!can_accept_state || !organization || !name) return null;
-
-  return (
-    <ConfirmDialog
-      title={`Continue ${organization}/${name} from its replicas?`}
-      trigger={<Button>Accept state</Button>}
-      confirm="Accept"
-      typed={name}
-      onConfirm={() => calls.acceptClusterState(organization, name).then(refreshFleet)}
-    >
-      The cluster skips the revisions that only its backup has, which stay restorable until they expire. Set-aside files
-      are erased once the cluster has left their cell, so export them first.
-    </ConfirmDialog>
   );
 }
 
@@ -123,20 +78,6 @@ function ApplyBrake() {
         onChange={(event) => setReason(event.target.value)}
       />
     </FormDialog>
-  );
-}
-
-function ReleaseBrake() {
-  return (
-    <ConfirmDialog
-      title="Release the brake?"
-      trigger={<Button>Release brake</Button>}
-      confirm="Release"
-      onConfirm={() => calls.releaseBrake().then(refreshFleet)}
-    >
-      Every cluster, restore point and cloud resource that has become due in the meantime is deleted. This cannot be
-      undone.
-    </ConfirmDialog>
   );
 }
 

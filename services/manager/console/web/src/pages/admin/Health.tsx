@@ -11,17 +11,11 @@ import { FleetIncidents } from "../Incidents";
 import { Polled } from "../Polled";
 import { QuarantinedClusters } from "../Quarantine";
 import { freeBytes } from "./capacity";
+import { StopRemedy } from "./Stops";
 
-/** The first step of each alert's entry in `docs/operations/runbook.md`. */
+/** The first step of each alert's entry in `docs/operations/runbook.md`. A stop brings its own remedy. */
 const REMEDIES: Record<string, string> = {
-  RoadsteadFleetOwnerConflict: "Find the other copy of the managers' database, and stop its managers.",
-  RoadsteadMemberDiskConflict: "Find out which disk is the copy, and choose the other under Maintenance.",
-  RoadsteadReplicasDiverged:
-    "Export what only that replica had, and then accept the cluster's state under Maintenance.",
-  RoadsteadBackupHistoryConflict:
-    "Rebuild the cluster from its backup, or accept the state of its replicas under Maintenance.",
   RoadsteadClockSkew: "Repair NTP on that machine. If the clock is right, confirm it under Maintenance.",
-  RoadsteadBrakeApplied: "Release the brake under Maintenance when the incident is over.",
   RoadsteadMemberOffline: "Read the member's log. If it is gone for good, remove it under Fleet members.",
   RoadsteadCellUnreachable: "Start the cell again. If its disk is lost, run “roadstead cell replace”.",
   RoadsteadLinkDown: "Check the routes and firewalls between them, in both directions.",
@@ -32,7 +26,6 @@ const REMEDIES: Record<string, string> = {
   RoadsteadReplicasNotServing: "Look for a broken link or a stalled disk, and check the cell's CPU.",
   RoadsteadClustersUnavailable: "Bring their cells back. If those are lost, follow the runbook.",
   RoadsteadClustersDegraded: "Repair the faulty cells. If there are none, add or resume cells.",
-  RoadsteadClustersQuarantined: "Find the cause in the table below, then release the cluster.",
   RoadsteadDedicatedCellNeeded: "Add dedicated cells.",
   RoadsteadReplicasWithoutQuorum: "Check the network between the cells.",
   RoadsteadReplicasUnreadable: "The cell's log names the file and the remedy.",
@@ -95,11 +88,12 @@ function Summary({ status }: { status: FleetStatus }) {
   return (
     <Card title="Health">
       {status.problems.length === 0 && <Note tone="good">The fleet is healthy.</Note>}
-      {status.problems.map(({ alert, message }) => (
+      {status.problems.map(({ alert, message, remedy }) => (
         <Note key={message} tone="bad">
           <strong>{forConsole(message)}</strong>
+          {remedy && <StopRemedy remedy={remedy} />}
           <p>
-            {REMEDIES[alert]} The runbook has more under <code>{alert}</code>.
+            {!remedy?.command && REMEDIES[alert]} The runbook has more under <code>{alert}</code>.
           </p>
         </Note>
       ))}
