@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use base_admin::AdminServer;
 use base_clock::SharedClock;
-use base_handover::HandoverListener;
 use base_net::tasks::TaskGroup;
 use base_opaque::Opaque;
 use cell_backup::{BackupOptions, BackupService};
@@ -190,16 +189,7 @@ impl Cell {
         tasks.spawn(share_access::run(shared.clone()));
         tasks.spawn(crate::maintenance::memory::run(shared.clone()));
         shared.clone().open_all().await;
-        // Without the handover socket, gateways connect over TCP, as they do from other machines.
-        let handover = HandoverListener::bind(api_address)
-            .inspect_err(|error| {
-                tracing::warn!(
-                    error = %base_error::chain(&error),
-                    "failed to open the connection handover socket"
-                )
-            })
-            .ok();
-        tasks.spawn(accept::run(api, handover, shared.clone()));
+        tasks.spawn(accept::run(api, shared.clone()));
         tasks.spawn(store::sweep_expired(shared.clone()));
         tasks.spawn(store::compress_history(shared.clone()));
         tasks.spawn(metrics::sample(shared.clone()));

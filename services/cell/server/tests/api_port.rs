@@ -4,12 +4,12 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use base_handover::preamble::{CLOSE, cluster_line, signed_header};
-use base_handover::probe::{ProbeRequest, ProbeResponse};
-use base_handover::proxy_protocol;
 use base_ids::{CellId, ClusterId};
 use base_net::pki::Ca;
 use base_poll::Wait;
+use base_preamble::probe::{ProbeRequest, ProbeResponse};
+use base_preamble::proxy_protocol;
+use base_preamble::{CLOSE, cluster_line, signed_header};
 use fleet_model::AddressRange;
 use fleet_model::fleet::FleetRole;
 use fleet_model::probes::PROBE_HEADER;

@@ -13,10 +13,10 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use base_handover::probe::{PROBE, ProbeRequest, ProbeResponse};
 use base_ids::{ClusterId, FleetMemberId};
 use base_mtls::{ClientAuth, TlsIdentity};
 use base_net::tasks::TaskGroup;
+use base_preamble::probe::{PROBE, ProbeRequest, ProbeResponse};
 use fleet_rpc::{
     AssignClusterRequest, AssignClusterResponse, Assignment, CloudReport, ClusterFault, ClusterReport,
     GetMembershipRequest, GetMembershipResponse, GetUsageRequest, GetUsageResponse, HealthUpdate,

@@ -12,9 +12,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base_handover::probe::ProbeResponse;
 use base_ids::{ClusterId, Slug};
 use base_net::link_stability::LinkStability;
+use base_preamble::probe::ProbeResponse;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;

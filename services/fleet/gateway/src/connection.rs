@@ -6,11 +6,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use base_handover::{HandoverSender, preamble, proxy_protocol};
 use base_ids::ClusterId;
 use base_mtls::TlsIdentity;
 use base_net::eviction::EvictionTicket;
 use base_net::tls::UNRECOGNIZED_NAME;
+use base_preamble::{CLOSE, cluster_line, proxy_protocol, signed_header};
 use nix::sys::socket::setsockopt;
 use nix::sys::socket::sockopt::{KeepAlive, TcpKeepCount, TcpKeepIdle, TcpKeepInterval};
 use tokio::io::AsyncWriteExt;
@@ -204,7 +204,7 @@ async fn route(
         state.explainer.explain(client, hello_bytes.clone(), &state.connection_tasks);
         return resolved.map(drop);
     }
-    let ResolvedConnection { name, header, first_bytes, addresses } = resolved?;
+    let ResolvedConnection { name, first_bytes, addresses } = resolved?;
 
     let waiting =
         Box::pin(tokio::time::timeout(CLUSTER_SLOT_TIMEOUT, state.limits.acquire_cluster_slot(&name)));
@@ -213,55 +213,30 @@ async fn route(
     };
     pending.leave();
 
-    let client_ip = client_address.ip();
-    let connecting = Box::pin(connect(&name, &addresses, &state.backends, first_bytes.is_empty()));
-    let (address, backend_use, transport) = connecting.await?;
-    let down = &backend_use.down;
-    match transport {
-        BackendConnection::Handover(sender) => {
-            let mut handed_over = sender.send_connection(client, client_ip, &header).await?;
-            drop(header);
-            tokio::select! {
-                () = handed_over.closed() => {
-                    let client = handed_over.into_stream()?;
-                    // The connection is inactive for good. See `ConnectionLimits::follow_activity`.
-                    drop(cluster_slot);
-                    pending.enter(&state.limits.pending, client_ip);
-                    pending.unless_evicted(relay::close_gracefully(client)).await;
-                    Ok(())
-                }
-                () = down.cancelled() => {
-                    handed_over.abort();
-                    Err(RoutingError::CellDown { name, address })
-                }
-                _ = state.drain.started() => Ok(()),
-            }
-        }
-        BackendConnection::Proxied(mut cell) => {
-            set_socket_options(&cell)?;
-            let first_bytes = [header, first_bytes].concat();
-            cell.write_all(&first_bytes).await?;
-            drop(first_bytes);
+    let (backend_use, mut cell) = Box::pin(connect(&name, &addresses, &state.backends)).await?;
+    let address = backend_use.address;
+    set_socket_options(&cell)?;
+    cell.write_all(&first_bytes).await?;
+    drop(first_bytes);
 
-            let drained = async {
-                state.drain.wait_for_turn().await;
-                tokio::time::sleep_until(accepted_at + MIN_AGE_FOR_DRAIN).await;
-                // If the request fails, the connection still ends after the grace period.
-                let request = request_close(&state.identity, address, *client_address);
-                let _ = tokio::time::timeout(CONNECT_TIMEOUT, request).await;
-                tokio::time::sleep(CLOSE_GRACE_PERIOD).await;
-            };
+    let client_address = *client_address;
+    let drained = async {
+        state.drain.wait_for_turn().await;
+        tokio::time::sleep_until(accepted_at + MIN_AGE_FOR_DRAIN).await;
+        // If the request fails, the connection still ends after the grace period.
+        let request = request_close(&state.identity, address, client_address);
+        let _ = tokio::time::timeout(CONNECT_TIMEOUT, request).await;
+        tokio::time::sleep(CLOSE_GRACE_PERIOD).await;
+    };
 
-            let (is_active, activity) = watch::channel(true);
-            tokio::select! {
-                proxied = relay::proxy(client, cell, &is_active) => Ok(proxied?),
-                () = state.limits.follow_activity(&name, cluster_slot, &pending, client_ip, activity) => Ok(()),
-                () = pending.evicted() => Ok(()),
-                // The client reconnects and reaches another replica.
-                () = down.cancelled() => Err(RoutingError::CellDown { name, address }),
-                () = drained => Ok(()),
-            }
-        }
+    let (is_active, activity) = watch::channel(true);
+    tokio::select! {
+        proxied = relay::proxy(client, cell, &is_active) => Ok(proxied?),
+        () = state.limits.follow_activity(&name, cluster_slot, &pending, client_address.ip(), activity) => Ok(()),
+        () = pending.evicted() => Ok(()),
+        // The client reconnects and reaches another replica.
+        () = backend_use.down.cancelled() => Err(RoutingError::CellDown { name, address }),
+        () = drained => Ok(()),
     }
 }
 
@@ -269,9 +244,7 @@ async fn route(
 struct ResolvedConnection {
     /// The name of the route.
     name: String,
-    /// The signed header that tells the cell the client's address.
-    header: Vec<u8>,
-    /// The bytes that the cell must get after the header, and before the client's unread ones.
+    /// The preamble and the ClientHello, which the cell must get before the client's unread bytes.
     first_bytes: Vec<u8>,
     /// The cluster's cells.
     addresses: Vec<SocketAddr>,
@@ -295,12 +268,7 @@ async fn resolve(
         }
     }
 
-    let hello = tokio::time::timeout_at(deadline, async {
-        match hello::peek(client).await {
-            Some(hello) => Ok(hello),
-            None => hello::read(client).await,
-        }
-    });
+    let hello = tokio::time::timeout_at(deadline, hello::read(client));
     let hello = unless_evicted(pending, hello).await?.map_err(|_| RoutingError::HelloTimeout)?;
     if let Err(HelloError::Invalid(rustls::Error::InvalidMessage(
         rustls::InvalidMessage::InvalidContentType,
@@ -317,8 +285,8 @@ async fn resolve(
         let dialed = client.local_addr()?.ip().to_canonical();
         unless_evicted(pending, state.cluster_addresses.wait_for(dialed, ROUTE_WAIT_TIMEOUT)).await?
     };
-    let (server_name, first_bytes) = match (owner, hello.server_name) {
-        (Some(id), _) => (id.dns_label(), [preamble::cluster_line(id).into_bytes(), hello.bytes].concat()),
+    let (server_name, following) = match (owner, hello.server_name) {
+        (Some(id), _) => (id.dns_label(), [cluster_line(id).into_bytes(), hello.bytes].concat()),
         (None, Some(server_name)) => (server_name, hello.bytes),
         (None, None) => return Err(RoutingError::NoName { hello_bytes: hello.bytes }),
     };
@@ -330,9 +298,8 @@ async fn resolve(
         return Err(RoutingError::UnknownName(server_name));
     };
 
-    let following = [first_bytes.as_slice(), &hello.peeked].concat();
-    let header = preamble::signed_header(&state.identity, Some(*client_address), &following)?;
-    Ok(ResolvedConnection { name, header, first_bytes, addresses })
+    let header = signed_header(&state.identity, Some(*client_address), &following)?;
+    Ok(ResolvedConnection { name, first_bytes: [header, following].concat(), addresses })
 }
 
 async fn unless_evicted<T>(
@@ -351,8 +318,8 @@ fn route_name(server_name: &str) -> String {
 
 /// Asks a cell to close the connection of `client`. Only the cell can see when no request is running.
 async fn request_close(identity: &TlsIdentity, cell: SocketAddr, client: SocketAddr) -> io::Result<()> {
-    let header = preamble::signed_header(identity, Some(client), preamble::CLOSE)?;
-    let request = [header.as_slice(), preamble::CLOSE].concat();
+    let header = signed_header(identity, Some(client), CLOSE)?;
+    let request = [header.as_slice(), CLOSE].concat();
     TcpStream::connect(cell).await?.write_all(&request).await
 }
 
@@ -367,41 +334,29 @@ fn set_socket_options(stream: &TcpStream) -> io::Result<()> {
     Ok(())
 }
 
-/// The way in which a connection is passed to a cell.
-enum BackendConnection {
-    Handover(HandoverSender),
-    Proxied(TcpStream),
-}
-
-/// Connects to the first cell that accepts. The socket can be handed over only while the ClientHello is
-/// `unread` and nothing has to precede it.
+/// Connects to the first cell that accepts.
 async fn connect(
     name: &str,
     addresses: &[SocketAddr],
     backends: &BackendHealth,
-    unread: bool,
-) -> Result<(SocketAddr, BackendUse, BackendConnection), RoutingError> {
+) -> Result<(BackendUse, TcpStream), RoutingError> {
     let mut cause = io::Error::other("the route has no addresses");
     let mut candidates = addresses.to_vec();
     // Choose again for each attempt, because cells in one zone fail together.
     while let Some(address) = backends.take_best(cluster_of(name), &mut candidates) {
         let mut backend_use = backends.begin_use(address);
-        let address = backend_use.address;
         // Never cut connections to a cluster's only cell: it may only be slow, and there is no alternative.
         if addresses.len() == 1 {
             backend_use.down = CancellationToken::new();
-        }
-        if unread && let Ok(sender) = base_handover::connect(address).await {
-            return Ok((address, backend_use, BackendConnection::Handover(sender)));
         }
 
         let timeout = if candidates.is_empty() { LAST_CONNECT_TIMEOUT } else { CONNECT_TIMEOUT };
         // A failure does not mark the cell down, which would cut all its connections. One SYN may have been
         // lost, or the cell may be finishing its requests before it stops.
-        let connecting = tokio::time::timeout(timeout, TcpStream::connect(address));
+        let connecting = tokio::time::timeout(timeout, TcpStream::connect(backend_use.address));
         let connected = backend_use.down.run_until_cancelled(connecting).await;
         match connected {
-            Some(Ok(Ok(stream))) => return Ok((address, backend_use, BackendConnection::Proxied(stream))),
+            Some(Ok(Ok(stream))) => return Ok((backend_use, stream)),
             Some(Ok(Err(error))) => cause = error,
             Some(Err(_)) | None => cause = io::ErrorKind::TimedOut.into(),
         }

@@ -31,16 +31,11 @@ impl DrainSchedule {
         self.turns.send_replace(Some((Instant::now(), interval.min(MAX_TURN_INTERVAL))));
     }
 
-    /// Resolves when the drain has started, with the first turn and the interval.
-    pub(crate) async fn started(&self) -> (Instant, Duration) {
-        let turns = self.turns.subscribe().wait_for(Option::is_some).await.ok().and_then(|turns| *turns);
-        // The channel cannot close, because `self` holds its sender.
-        turns.unwrap_or_else(|| (Instant::now(), Duration::ZERO))
-    }
-
     /// Resolves when the calling connection should close.
     pub(crate) async fn wait_for_turn(&self) {
-        let (first, interval) = self.started().await;
+        let turns = self.turns.subscribe().wait_for(Option::is_some).await.ok().and_then(|turns| *turns);
+        // The channel cannot close, because `self` holds its sender.
+        let Some((first, interval)) = turns else { return };
         tokio::time::sleep_until(first + interval * self.next_turn.fetch_add(1, Ordering::Relaxed)).await;
     }
 }

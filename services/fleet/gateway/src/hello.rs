@@ -2,9 +2,8 @@
 
 use std::io::Cursor;
 
-use rustls::server::{Accepted, Acceptor};
+use rustls::server::Acceptor;
 use tokio::io::{AsyncRead, AsyncReadExt};
-use tokio::net::TcpStream;
 
 /// Maximum size of a ClientHello. In practice one is at most 2 KiB with all extensions, including
 /// post-quantum key shares.
@@ -26,28 +25,6 @@ pub struct ParsedHello {
     pub server_name: Option<String>,
     /// All bytes read so far. They are forwarded to the cell first.
     pub bytes: Vec<u8>,
-    /// The ClientHello, if it is still unread.
-    pub peeked: Vec<u8>,
-}
-
-/// Parses the ClientHello if it has arrived in one piece, as nearly all do. The bytes stay
-/// unread, so the socket can be handed over.
-pub async fn peek(stream: &TcpStream) -> Option<ParsedHello> {
-    // Wait first, so that a silent connection holds no buffer.
-    stream.readable().await.ok()?;
-    let mut bytes = vec![0; MAX_HELLO_BYTES];
-    let peeked = stream.peek(&mut bytes).await.ok()?;
-    let mut peeked = Cursor::new(&bytes[..peeked]);
-    let mut acceptor = Acceptor::default();
-    while !peeked.get_ref()[peeked.position() as usize..].is_empty() {
-        acceptor.read_tls(&mut peeked).ok()?;
-    }
-    let server_name = server_name_of(&acceptor.accept().ok()??);
-    Some(ParsedHello { server_name, bytes: Vec::new(), peeked: peeked.into_inner().to_vec() })
-}
-
-fn server_name_of(accepted: &Accepted) -> Option<String> {
-    accepted.client_hello().server_name().map(str::to_ascii_lowercase)
 }
 
 /// Reads until the ClientHello is complete. Never writes to the connection.
@@ -69,7 +46,8 @@ pub async fn read(reader: &mut (impl AsyncRead + Unpin)) -> Result<ParsedHello, 
         }
         match acceptor.accept() {
             Ok(Some(accepted)) => {
-                return Ok(ParsedHello { server_name: server_name_of(&accepted), bytes, peeked: Vec::new() });
+                let server_name = accepted.client_hello().server_name().map(str::to_ascii_lowercase);
+                return Ok(ParsedHello { server_name, bytes });
             }
             Ok(None) => {}
             Err((error, _alert)) => return Err(HelloError::Invalid(error)),

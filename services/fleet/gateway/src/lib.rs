@@ -1,12 +1,11 @@
 //! The gateway: routes TLS connections to the cells that serve them, by server name (SNI).
 //!
 //! Start at [`Gateway::start`]. For each connection, `connection` reads the ClientHello, looks up its server
-//! name in the routing table and then copies bytes in both directions (`relay`). A cell on the same machine
-//! receives the socket itself and talks to the client directly (`base-handover`). A connection without a server
-//! name is routed by the IP address that it dialed (`addresses`), or else gets an error (`explain`). The gateway
-//! holds no cluster keys and never sees a cluster's plaintext. The routing table comes from the manager and is saved to disk, so routing
-//! continues while the manager is down. The gateway health-checks the cells itself (`probes`), and moves clients
-//! away from a replica that cannot serve (`backends`).
+//! name in the routing table and then copies bytes in both directions (`relay`). A connection without a server name
+//! is routed by the IP address that it dialed (`addresses`), or else gets an error (`explain`). The gateway holds no
+//! cluster keys and never sees a cluster's plaintext. The routing table comes from the manager and is saved to disk, so
+//! routing continues while the manager is down. The gateway health-checks the cells itself (`probes`), and moves
+//! clients away from a replica that cannot serve (`backends`).
 //!
 //! Not here: authentication, HTTP, and anything specific to Kubernetes.
 
@@ -216,8 +215,6 @@ impl Gateway {
 
     /// Stops accepting and closes the open connections one after another, each after its running requests
     /// have finished. Returns as soon as none is left, and closes the rest after `timeout`.
-    ///
-    /// Connections that were handed over to a cell on this machine stay open. They do not need the gateway.
     pub async fn drain(&self, timeout: Duration) {
         let state = &self.state;
         let drained = async {

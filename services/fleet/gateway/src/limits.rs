@@ -30,7 +30,7 @@ const SMALL_GATEWAY_MIN_CONNECTIONS_PER_CLUSTER: usize = 8;
 
 /// Connections that a cluster is allowed until the gateway is three quarters full. It is more than a cell lets
 /// unauthenticated clients hold, so they cannot lock out the cluster's owner.
-const USUAL_MIN_CONNECTIONS_PER_CLUSTER: usize = base_handover::MAX_UNAUTHENTICATED_PER_CLUSTER + 256;
+const USUAL_MIN_CONNECTIONS_PER_CLUSTER: usize = base_preamble::MAX_UNAUTHENTICATED_PER_CLUSTER + 256;
 
 /// Interval at which the first waiting connection of a cluster checks its limit, which changes with every
 /// connection of any cluster.
@@ -210,7 +210,7 @@ mod tests {
     async fn connection_at_the_limit_waits_for_a_slot() {
         let limits = ConnectionLimits::new(2_000);
         let mut held: Vec<_> = std::iter::from_fn(|| limits.try_acquire_cluster_slot("c1")).collect();
-        assert!(held.len() > base_handover::MAX_UNAUTHENTICATED_PER_CLUSTER);
+        assert!(held.len() > base_preamble::MAX_UNAUTHENTICATED_PER_CLUSTER);
         let mut waiting = std::pin::pin!(limits.acquire_cluster_slot("c1"));
         assert!(tokio::time::timeout(Duration::from_secs(1), waiting.as_mut()).await.is_err());
         held.pop();

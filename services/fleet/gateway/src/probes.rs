@@ -17,7 +17,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use base_handover::probe::{ProbeRequest, ProbeResponse};
+use base_preamble::probe::{ProbeRequest, ProbeResponse};
 use fleet_member::AddressSearch;
 use fleet_model::fleet::{CellAddresses, FleetSettings};
 use tokio::io::AsyncWriteExt;

@@ -31,11 +31,19 @@ pub(crate) async fn proxy(
     mut cell: TcpStream,
     is_active: &watch::Sender<bool>,
 ) -> io::Result<()> {
-    let (from_client, to_client) = client.split();
+    let (mut from_client, to_client) = client.split();
     let (from_cell, to_cell) = cell.split();
     tokio::pin! {
-        let client_to_cell = copy(from_client, to_cell, None);
-        let cell_to_client = copy(from_cell, to_client, Some(is_active));
+        let client_to_cell = async {
+            match copy(&from_client, to_cell, None).await {
+                // The cell has closed. Unread data would turn our close into a reset that could discard its response.
+                Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {
+                    tokio::io::copy(&mut from_client, &mut tokio::io::sink()).await.map(drop)
+                }
+                ended => ended,
+            }
+        };
+        let cell_to_client = copy(&from_cell, to_client, Some(is_active));
     }
     tokio::select! {
         ended = &mut cell_to_client => {
@@ -43,20 +51,16 @@ pub(crate) async fn proxy(
             is_active.send_replace(false);
             tokio::time::timeout(LINGER_TIMEOUT, client_to_cell).await.unwrap_or(Ok(()))
         }
-        // After a failed write to the cell, its last response may still be on the way to the client.
-        ended = &mut client_to_cell => match ended {
-            Ok(()) => cell_to_client.await,
-            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {
-                tokio::time::timeout(LINGER_TIMEOUT, cell_to_client).await.unwrap_or(Err(error))
-            }
-            Err(error) => Err(error),
+        ended = &mut client_to_cell => {
+            ended?;
+            cell_to_client.await
         }
     }
 }
 
 /// Copies until `source` ends, and then shuts `sink` down. `is_active` is false while `sink` accepts no data.
 async fn copy(
-    source: ReadHalf<'_>,
+    source: &ReadHalf<'_>,
     mut sink: WriteHalf<'_>,
     is_active: Option<&watch::Sender<bool>>,
 ) -> io::Result<()> {
@@ -86,17 +90,6 @@ async fn copy(
             Err(error) => return Err(error),
         }
     }
-}
-
-/// Closes a connection after its cell has finished with it. Remaining client data is read and discarded,
-/// because unread data would turn the close into a reset that could discard the response.
-pub(crate) async fn close_gracefully(mut client: TcpStream) {
-    let drain = async {
-        client.shutdown().await?;
-        tokio::io::copy(&mut client, &mut tokio::io::sink()).await
-    };
-    // An error only means that the client has disconnected.
-    let _ = tokio::time::timeout(LINGER_TIMEOUT, drain).await;
 }
 
 #[cfg(test)]
@@ -148,6 +141,21 @@ mod tests {
         client.read_to_end(&mut response).await.unwrap();
         assert_eq!(response, b"late");
         proxied.await.unwrap().unwrap();
+    }
+
+    #[tokio::test]
+    async fn delivers_response_to_a_request_that_the_cell_did_not_read() {
+        let (mut client, client_here) = pair().await;
+        let (mut cell, cell_here) = pair().await;
+        cell.write_all(b"too large").await.unwrap();
+        drop(cell);
+        tokio::spawn(async move { proxy(client_here, cell_here, &watch::Sender::new(true)).await });
+
+        // This is more than the kernel's buffers hold.
+        client.write_all(&vec![0; 16 << 20]).await.unwrap();
+        let mut response = Vec::new();
+        client.read_to_end(&mut response).await.unwrap();
+        assert_eq!(response, b"too large");
     }
 
     #[tokio::test]

@@ -7,11 +7,10 @@ use std::collections::HashMap;
 use std::path::Path;
 use std::sync::LazyLock;
 
-use base_handover::preamble::{self, HeaderSignature, Preamble};
-use base_handover::probe::{ProbeRequest, ProbeResponse};
-use base_handover::{HandoverListener, PeekableStream};
 use base_net::tls::UNRECOGNIZED_NAME;
 use base_poll::Wait;
+use base_preamble::probe::{ProbeRequest, ProbeResponse};
+use base_preamble::{HeaderSignature, PeekableStream, Preamble};
 use fleet_model::fleet::{FleetRole, FleetSettings};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
@@ -113,7 +112,7 @@ impl FakeCell {
                 let sender = sender.clone();
                 let hang = hang.clone();
                 tokio::spawn(async move {
-                    match preamble::read(&mut stream).await {
+                    match base_preamble::read(&mut stream).await {
                         Ok((Preamble::HealthCheck, _)) => {
                             while ProbeRequest::read(&mut stream).await.is_ok() {
                                 if !hang.is_cancelled() {
@@ -166,7 +165,7 @@ async fn the_cell_learns_the_client_address() {
     let gateway = gateway(&[cell.address], 64);
     let hello = client_hello(NAME);
     let forwarded: SocketAddr = "192.0.2.7:99".parse().unwrap();
-    let binary_header = base_handover::proxy_protocol::header(forwarded).unwrap();
+    let binary_header = base_preamble::proxy_protocol::header(forwarded).unwrap();
     for (source, header, expected) in [
         (LOAD_BALANCER, HEADER, Some(forwarded)),
         (LOAD_BALANCER, &binary_header, Some(forwarded)),
@@ -226,7 +225,7 @@ async fn refusals_are_counted_and_never_reach_a_cell() {
     let mut cell = FakeCell::start().await;
     let gateway = gateway(&[cell.address], 64);
     let hello = client_hello(NAME);
-    let forged = base_handover::proxy_protocol::header("10.0.0.1:1".parse().unwrap()).unwrap();
+    let forged = base_preamble::proxy_protocol::header("10.0.0.1:1".parse().unwrap()).unwrap();
     let unknown = client_hello("c2.k8s.example.com");
     let mut expected = gateway.stats().refused;
     // A load balancer's TCP health check is no refusal.
@@ -236,7 +235,7 @@ async fn refusals_are_counted_and_never_reach_a_cell() {
         (DIRECT, [&[], HEADER, &hello], RefusalReason::InvalidHello),
         (DIRECT, [&[], &forged, &hello], RefusalReason::InvalidHello),
         (LOAD_BALANCER, [HEADER, &forged, &hello], RefusalReason::InvalidHello),
-        (LOAD_BALANCER, [HEADER, preamble::CLOSE, &hello], RefusalReason::InvalidHello),
+        (LOAD_BALANCER, [HEADER, base_preamble::CLOSE, &hello], RefusalReason::InvalidHello),
         (DIRECT, [&[], &[], &unknown], RefusalReason::UnknownName),
     ] {
         let _client = send(&gateway, source, &parts).await;
@@ -256,41 +255,6 @@ async fn silent_connections_do_not_block_others() {
     expect_closed(&mut oldest).await;
     assert!(gateway.stats().refused.contains(&(RefusalReason::PendingLimit, 1)));
     expect_bytes(&mut third, &UNRECOGNIZED_NAME).await;
-}
-
-#[tokio::test]
-async fn hands_socket_over_to_local_cell_with_a_wildcard_address() {
-    let mut cell = FakeCell::start().await;
-    let handover = HandoverListener::bind(([0, 0, 0, 0], cell.address.port()).into()).unwrap();
-    let gateway = gateway(&[cell.address], 8);
-    let hello = client_hello(NAME);
-    let receive = async || soon(async { handover.accept().await?.receive_connection().await }).await.unwrap();
-
-    let mut client = send(&gateway, LOAD_BALANCER, &[HEADER, &hello]).await;
-    let handed_over = receive().await;
-    assert_eq!(handed_over.client_address().to_string(), "192.0.2.7");
-    let mut handed_over = PeekableStream::new(handed_over);
-    assert!(is_from_gateway(&soon(preamble::read_handed_over(&mut handed_over)).await.unwrap()));
-    expect_bytes(&mut handed_over, &hello).await;
-    assert_eq!(gateway.stats().open_connections, 1);
-    handed_over.write_all(b"bye").await.unwrap();
-    drop(handed_over);
-    expect_bytes(&mut client, b"bye").await;
-    expect_closed(&mut client).await;
-    drop(client);
-
-    // A socket from which the ClientHello had to be read cannot be handed over.
-    let mut slow = send(&gateway, DIRECT, &[&hello[..20]]).await;
-    tokio::time::sleep(Duration::from_millis(50)).await;
-    slow.write_all(&hello[20..]).await.unwrap();
-    expect_bytes(&mut cell.accept().await.1, &hello).await;
-    drop(slow);
-
-    let mut client = send(&gateway, DIRECT, &[&hello]).await;
-    let mut handed_over = receive().await;
-    soon(gateway.drain(2 * TEST_TIMEOUT)).await;
-    handed_over.write_all(b"still open").await.unwrap();
-    expect_bytes(&mut client, b"still open").await;
 }
 
 #[tokio::test]

@@ -66,7 +66,7 @@ impl Probe {
     async fn exchange(&self, mut stream: TcpStream) -> io::Result<StatusCode> {
         stream.set_nodelay(true)?;
         if self.with_proxy_header {
-            let header = base_handover::proxy_protocol::header(stream.local_addr()?)?;
+            let header = base_preamble::proxy_protocol::header(stream.local_addr()?)?;
             stream.write_all(&header).await?;
         }
 
@@ -164,7 +164,7 @@ mod tests {
         tokio::spawn(async move {
             while let Ok((mut stream, _)) = listener.accept().await {
                 let is_admitted =
-                    !expects_header || base_handover::proxy_protocol::read_header(&mut stream).await.is_ok();
+                    !expects_header || base_preamble::proxy_protocol::read_header(&mut stream).await.is_ok();
                 let is_tls = stream.read_u8().await.is_ok_and(|content_type| content_type == 22);
                 if is_admitted && is_tls {
                     stream.write_all(&base_net::tls::UNRECOGNIZED_NAME).await.unwrap();

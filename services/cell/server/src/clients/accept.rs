@@ -1,24 +1,23 @@
 //! Accepts client connections and routes each to its cluster, before any cluster key is used. The TLS server
 //! name (SNI) or the gateway names the cluster. The port also serves the gateways' health checks and close requests
-//! ([`preamble`]).
+//! ([`base_preamble`]).
 
 use std::io;
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use base_handover::preamble::{self, HeaderSignature, Preamble};
-use base_handover::{HandoverListener, HandoverReceiver, PeekableStream};
 use base_ids::ClusterId;
 use base_net::deferred_auth::REJECTED_CERTIFICATE;
 use base_net::eviction::EvictionTicket;
 use base_net::limiter::PermitStream;
 use base_net::tls::UNRECOGNIZED_NAME;
+use base_preamble::{HeaderSignature, PeekableStream, Preamble};
 use fleet_pki::{GATEWAY_ROLE, MANAGER_ROLE};
 use futures::future::{BoxFuture, OptionFuture};
 use rustls::server::Acceptor;
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
+use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio_rustls::LazyConfigAcceptor;
@@ -31,50 +30,25 @@ use crate::state::CellState;
 /// Time limit for each step before a client's first request.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Serves connections accepted on `listener` and connections handed over by a gateway on the same machine,
-/// until the cell stops.
-pub(crate) async fn run(listener: TcpListener, handover: Option<HandoverListener>, shared: Arc<CellState>) {
-    shared.clients.stopping.run_until_cancelled(accept_all(listener, handover, &shared)).await;
+/// Serves the connections of `listener` until the cell stops.
+pub(crate) async fn run(listener: TcpListener, shared: Arc<CellState>) {
+    shared.clients.stopping.run_until_cancelled(accept_all(listener, &shared)).await;
 }
 
-async fn accept_all(listener: TcpListener, handover: Option<HandoverListener>, shared: &Arc<CellState>) {
+async fn accept_all(listener: TcpListener, shared: &Arc<CellState>) {
     loop {
         // The semaphore is never closed.
         let Ok(slot) = shared.clients.slots.clone().acquire_owned().await else { return };
 
-        let handed_over = async {
-            match &handover {
-                Some(handover) => handover.accept().await,
-                None => std::future::pending().await,
-            }
-        };
-        let accepted = tokio::select! {
-            dialed = listener.accept() => dialed.map(|(stream, peer)| AcceptedConnection::Dialed(stream, peer.ip())),
-            offer = handed_over => offer.map(AcceptedConnection::HandedOver),
-        };
-
-        match accepted {
-            Ok(accepted) => {
-                let peer = match &accepted {
-                    AcceptedConnection::Dialed(_, peer) => *peer,
-                    AcceptedConnection::HandedOver(_) => Ipv6Addr::UNSPECIFIED.into(),
-                };
-                let ticket = EvictionTicket::new(&shared.clients.unauthenticated, peer);
+        match listener.accept().await {
+            Ok((stream, peer)) => {
+                let ticket = EvictionTicket::new(&shared.clients.unauthenticated, peer.ip());
                 let permits = ConnectionPermits { _slot: slot, ticket: ticket.clone() };
                 let task_state = shared.clone();
 
                 shared.tasks.spawn(async move {
                     // The handshake's state has about 10 KB. It is boxed, so that it is freed when the handshake ends.
-                    let opening = Box::pin(async {
-                        match accepted {
-                            AcceptedConnection::Dialed(stream, _) => {
-                                open_dialed(stream, peer, permits, &task_state).await
-                            }
-                            AcceptedConnection::HandedOver(offer) => {
-                                open_handed_over(offer, permits, &task_state).await.map(Some)
-                            }
-                        }
-                    });
+                    let opening = Box::pin(open(stream, peer.ip(), permits, &task_state));
 
                     let serving = async {
                         let established = opening.await?;
@@ -101,11 +75,6 @@ async fn accept_all(listener: TcpListener, handover: Option<HandoverListener>, s
     }
 }
 
-enum AcceptedConnection {
-    Dialed(TcpStream, IpAddr),
-    HandedOver(HandoverReceiver),
-}
-
 /// Serves a connection whose TLS handshake is complete, until it closes.
 type EstablishedConnection = BoxFuture<'static, ()>;
 
@@ -113,10 +82,6 @@ type EstablishedConnection = BoxFuture<'static, ()>;
 struct ConnectionPermits {
     _slot: OwnedSemaphorePermit,
     ticket: EvictionTicket,
-}
-
-async fn with_timeout<T>(step: impl Future<Output = io::Result<T>>) -> io::Result<T> {
-    tokio::time::timeout(HANDSHAKE_TIMEOUT, step).await.map_err(|_| io::ErrorKind::TimedOut)?
 }
 
 /// Refuses a connection that states a client's address, unless a gateway or a manager has signed it.
@@ -134,7 +99,7 @@ fn check_stated_address(signature: &HeaderSignature, shared: &CellState) -> io::
 }
 
 /// Returns `None` for a gateway's health check or close request, which has then been handled.
-async fn open_dialed(
+async fn open(
     stream: TcpStream,
     peer: IpAddr,
     permits: ConnectionPermits,
@@ -145,7 +110,8 @@ async fn open_dialed(
 
     let peer = peer.to_canonical();
     let mut stream = PeekableStream::new(stream);
-    let (preamble, signature) = with_timeout(preamble::read(&mut stream)).await?;
+    let (preamble, signature) =
+        tokio::time::timeout(HANDSHAKE_TIMEOUT, base_preamble::read(&mut stream)).await??;
     if !matches!(preamble, Preamble::Tls { client: None } | Preamble::HealthCheck) {
         check_stated_address(&signature, shared)?;
     }
@@ -176,31 +142,16 @@ async fn open_dialed(
     }
 }
 
-async fn open_handed_over(
-    offer: HandoverReceiver,
-    permits: ConnectionPermits,
-    shared: &Arc<CellState>,
-) -> io::Result<EstablishedConnection> {
-    let stream = with_timeout(offer.receive_connection()).await?;
-    let client_address = stream.client_address();
-    let mut stream = PeekableStream::new(stream);
-    check_stated_address(&with_timeout(preamble::read_handed_over(&mut stream)).await?, shared)?;
-    handshake(stream, client_address, false, None, None, permits, shared).await
-}
-
 /// `addressed` is the cluster whose own address the client dialed, if the gateway routed it by that.
-async fn handshake<S>(
-    stream: S,
+async fn handshake(
+    stream: PeekableStream<TcpStream>,
     client_address: IpAddr,
     is_manager: bool,
     proxied: Option<ProxiedClient>,
     addressed: Option<ClusterId>,
     permits: ConnectionPermits,
     shared: &Arc<CellState>,
-) -> io::Result<EstablishedConnection>
-where
-    S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
-{
+) -> io::Result<EstablishedConnection> {
     let ticket = permits.ticket.clone();
     // From now on, the connection counts against the client's address and not the gateway's.
     ticket.enter(&shared.clients.unauthenticated, client_address);

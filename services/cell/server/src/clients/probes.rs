@@ -1,4 +1,4 @@
-//! Responds to a gateway's health probes ([`base_handover::probe`]).
+//! Responds to a gateway's health probes ([`base_preamble::probe`]).
 //!
 //! The cell says which clusters it cannot serve. The gateway knows whether another replica can, and then asks the cell
 //! to send the clients away. Probes are not authenticated, so a request for a cluster that the cell serves is ignored.
@@ -13,8 +13,8 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base_handover::PeekableStream;
-use base_handover::probe::{ProbeRequest, ProbeResponse};
+use base_preamble::PeekableStream;
+use base_preamble::probe::{ProbeRequest, ProbeResponse};
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::time::Instant;

@@ -106,7 +106,7 @@ impl RolloutCheck {
             .awaited_replicas
             .borrow()
             .ok_or("no manager has reported on the cell that this one replaces")?;
-        Ok((awaited as usize).min(base_handover::probe::MAX_LISTED_CLUSTERS))
+        Ok((awaited as usize).min(base_preamble::probe::MAX_LISTED_CLUSTERS))
     }
 
     /// Takes the replicas that have caught up out of `progress.unconfirmed`.

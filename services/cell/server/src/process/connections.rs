@@ -99,8 +99,8 @@ impl Drop for ProxiedGuard<'_> {
     }
 }
 
-/// Returns the number of connections that fit into `file_limit`. One that was handed over needs two files, which
-/// the default allows for. A `configured` number needs only one file each.
+/// Returns the number of connections that fit into `file_limit`. Each needs one file. The default leaves half of the
+/// files to the connections that requests open, such as those to webhooks.
 fn max_connections_for(file_limit: u64, configured: Option<usize>) -> usize {
     let available = usize::try_from(file_limit - RESERVED_FILES.min(file_limit / 2)).unwrap_or(usize::MAX);
     configured.unwrap_or((available / 2).min(MAX_DEFAULT_CONNECTIONS)).min(available)
@@ -158,7 +158,7 @@ impl ClientConnections {
     }
 
     /// Returns a token that is canceled when a connection should move to another replica. `gateway` is `None` for a
-    /// connection that is direct or was handed over.
+    /// direct connection.
     pub(crate) fn departure_token(&self, id: ClusterId, gateway: Option<IpAddr>) -> Arc<CancellationToken> {
         let mut departures = self.departures.lock();
         let shared = departures.entry((id, gateway)).or_default();

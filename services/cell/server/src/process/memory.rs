@@ -210,7 +210,7 @@ impl MemoryMonitor {
     /// budget, and take up to half a MiB each, so clients without credentials can fill a quarter of it at most.
     pub(crate) fn max_unauthenticated_connections(&self) -> usize {
         let fitting = usize::try_from(self.default_budget_bytes / (2 << 20)).unwrap_or(usize::MAX);
-        fitting.clamp(8, base_handover::MAX_UNAUTHENTICATED_PER_CLUSTER)
+        fitting.clamp(8, base_preamble::MAX_UNAUTHENTICATED_PER_CLUSTER)
     }
 
     /// Forgets the share of a cluster that has been removed from this cell.

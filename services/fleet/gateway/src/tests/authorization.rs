@@ -6,10 +6,10 @@ use std::collections::HashMap;
 use std::net::IpAddr;
 use std::path::Path;
 
-use base_handover::preamble::{CLOSE, Preamble};
-use base_handover::probe::ProbeRequest;
-use base_handover::proxy_protocol;
 use base_net::tasks::TaskGroup;
+use base_preamble::probe::ProbeRequest;
+use base_preamble::proxy_protocol;
+use base_preamble::{CLOSE, Preamble};
 use dev_matrix::Matrix;
 
 use super::{DIRECT, FakeCell, HEADER, LOAD_BALANCER, NAME, config, link, send, wait_for_stats};

@@ -184,7 +184,7 @@ async fn handshake(
     let mut hello = Vec::new();
     // Writing to a vector cannot fail.
     let mut connecting = tls.connect_with(name, stream, |connection| drop(connection.write_tls(&mut hello)));
-    let header = base_handover::preamble::signed_header(signer, None, &hello)?;
+    let header = base_preamble::signed_header(signer, None, &hello)?;
     if let Some(stream) = connecting.get_mut() {
         stream.write_all(&[header, hello].concat()).await?;
     }

@@ -224,7 +224,7 @@ async fn client_address(
     }
 
     let header =
-        tokio::time::timeout(PROXY_HEADER_TIMEOUT, base_handover::proxy_protocol::read_header(stream));
+        tokio::time::timeout(PROXY_HEADER_TIMEOUT, base_preamble::proxy_protocol::read_header(stream));
     let header = ticket.unless_evicted(header).await?.ok()?.inspect_err(|error| {
         tracing::debug!(%peer, error = %base_error::chain(error), "failed to read a load balancer's header");
     });

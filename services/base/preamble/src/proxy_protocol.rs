@@ -16,7 +16,7 @@ const MAX_V1_BYTES: usize = 107;
 /// Limit for the addresses and extensions of a version 2 header. Cloud load balancers send about 100 bytes.
 const MAX_V2_PAYLOAD_BYTES: usize = 2048;
 
-/// The type of the version 2 extension that holds a [signature](crate::preamble). The protocol reserves it for private use.
+/// The type of the version 2 extension that holds a [signature](crate::signed_header). The protocol reserves it for private use.
 const SIGNATURE_TYPE: u8 = 0xe7;
 
 /// The contents of a header.

@@ -24,10 +24,6 @@ impl<S: AsyncRead + Unpin> PeekableStream<S> {
         (&mut self.stream).take(missing as u64).read_to_end(&mut self.peeked).await?;
         self.peeked.get(..length).ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
     }
-
-    pub(crate) fn inner_mut(&mut self) -> &mut S {
-        &mut self.stream
-    }
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for PeekableStream<S> {

@@ -18,17 +18,25 @@
 //!
 //! Not here: the decision which signers to trust (`cell-server`).
 
+mod peekable;
+pub mod probe;
+pub mod proxy_protocol;
+
 use std::io;
 use std::net::SocketAddr;
 
 use base_ids::ClusterId;
 use base_mtls::TlsIdentity;
-use tokio::io::{AsyncRead, AsyncReadExt};
+use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 
-use crate::probe::PROBE;
-use crate::proxy_protocol::{self, ProxyHeader};
-use crate::{PeekableStream, ReceivedConnection};
+pub use peekable::PeekableStream;
+use probe::PROBE;
+use proxy_protocol::ProxyHeader;
+
+/// Maximum number of connections that a cell lets unauthenticated clients hold to one cluster. It leaves room for
+/// a burst of clients with tokens. A gateway cannot see authentication, so it must allow a cluster more than this.
+pub const MAX_UNAUTHENTICATED_PER_CLUSTER: usize = 768;
 
 /// Follows the header of a close request.
 pub const CLOSE: &[u8] = b"close\n";
@@ -101,7 +109,7 @@ fn signed_message(client: Option<SocketAddr>, following: &[u8]) -> Vec<u8> {
 /// Waits for the bytes that the signature of `header` covers, and leaves them unread.
 async fn signature_of(
     header: &ProxyHeader,
-    stream: &mut PeekableStream<impl AsyncRead + Unpin>,
+    stream: &mut PeekableStream<TcpStream>,
 ) -> io::Result<HeaderSignature> {
     let Some((length, proof)) = header.signature.split_first_chunk() else {
         return Ok(HeaderSignature::default());
@@ -131,21 +139,6 @@ pub async fn read(stream: &mut PeekableStream<TcpStream>) -> io::Result<(Preambl
         (client, _) => Preamble::Tls { client },
     };
     Ok((preamble, signature))
-}
-
-/// Reads the signature of a connection that was handed over.
-///
-/// # Errors
-/// Fails if the header is invalid or states another address than the handover, or if the connection closes.
-pub async fn read_handed_over(
-    stream: &mut PeekableStream<ReceivedConnection>,
-) -> io::Result<HeaderSignature> {
-    let connection = stream.inner_mut();
-    let header = proxy_protocol::read(&mut connection.control).await?;
-    if header.client.map(|client| client.ip()) != Some(connection.client_address) {
-        return Err(io::ErrorKind::InvalidData.into());
-    }
-    signature_of(&header, stream).await
 }
 
 async fn read_cluster_line(stream: &mut PeekableStream<TcpStream>) -> io::Result<ClusterId> {
