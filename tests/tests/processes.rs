@@ -371,7 +371,7 @@ fn provider_runs_its_program_until_it_is_removed(machine: &Machine) -> Result<()
     wait_until("the program is restarted", || starts() >= 2)?;
     provider.stop()?;
 
-    let record_file = machine.0.join("provider/member.json");
+    let record_file = machine.0.join("provider/member/member.json");
     let record = fs::read_to_string(&record_file)?;
     let mut too_new: Value = serde_json::from_str(&record)?;
     too_new["settings"]["format"] = 99.into();

@@ -73,7 +73,8 @@ fn fleet_in_three_zones_survives_every_event_long() -> Result<()> {
 #[test]
 #[ignore = "needs the packaged binary; run `cargo xtask test --dist`"]
 fn packaged_fleet_survives_failures_and_disasters() -> Result<()> {
-    let mut events: Vec<(&str, Event)> = vec![("refusals", failures::bad_joins_are_refused_by_the_package)];
+    let refusals: (&str, Event) = ("refusals", failures::bad_joins_are_refused_by_the_package);
+    let mut events = vec![refusals];
     events.extend(
         EVENTS.into_iter().filter(|(name, _)| !["refusals", "upgrade", "bad-release"].contains(name)),
     );
