@@ -41,6 +41,28 @@ async fn create_established_crd(cluster: &TestCluster) {
     assert_eq!(set.code, 200, "{}", set.text());
 }
 
+#[tokio::test]
+async fn a_failed_conversion_is_in_the_error_log() {
+    let cluster = cluster().await;
+    create_established_crd(&cluster).await;
+    cluster.create(WIDGETS, widget("a")).await;
+    let webhook =
+        json!({"conversionReviewVersions": ["v1"], "clientConfig": {"url": "https://127.0.0.1:1/"}});
+    let patch = json!({"spec": {"conversion": {"strategy": "Webhook", "webhook": webhook}}});
+    let patched = cluster.admin_send("PATCH", &format!("{DEFINITIONS}/widgets.example.com"), patch).await;
+    assert_eq!(patched.code, 200, "{}", patched.text());
+
+    let path = "/apis/example.com/v1alpha1/namespaces/default/widgets/a";
+    let refused = cluster.admin_send("GET", path, Value::Null).await;
+    assert_eq!(refused.code, 500, "{}", refused.text());
+    let message = refused.json()["message"].clone();
+    let entries = cluster.plane.error_log().entries();
+    assert!(
+        entries.iter().any(|entry| entry.component == "webhook" && message == entry.message),
+        "{entries:?}"
+    );
+}
+
 /// Covers CVE-2022-3162.
 #[tokio::test]
 async fn dot_segments_as_a_namespace_select_no_objects() {
