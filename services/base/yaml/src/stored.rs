@@ -1,5 +1,8 @@
 //! Reads the files with which a running member or node starts. Whatever an earlier release accepted in them must keep
 //! its meaning, or an upgrade would stop that member.
+//!
+//! Only files that people or other programs write need this: the configuration files of members and nodes, files with
+//! credentials, static pods, CDI specifications, and the kubelet's kubeconfig and credential providers.
 
 use serde::de::DeserializeOwned;
 use serde_saphyr::granit_parser::ErrorKind;

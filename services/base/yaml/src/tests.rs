@@ -74,8 +74,13 @@ fn a_repeated_key_is_refused_in_input_and_reported_in_a_stored_file() {
 
 #[test]
 fn input_is_not_corrected() {
-    for text in ["any: [-]", "any: 'a'# comment", "any: 123e456"] {
-        assert!(from_str::<File>(text).is_err(), "{text}");
+    for (text, cause) in [
+        ("any: [-]", "cannot start with '-'"),
+        ("any: 'a'# comment", "comments must be separated"),
+        ("any: 123e456", "`123e456` is not a finite number"),
+    ] {
+        let error = from_str::<File>(text).unwrap_err();
+        assert!(error.message.contains(cause), "{text}: {error}");
         assert!(from_stored_str::<File>(text).unwrap().repeated_key.is_none(), "{text}");
     }
 }

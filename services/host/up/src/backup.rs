@@ -88,7 +88,7 @@ async fn resolve_object_store(options: &BackupArgs, layout: &DataDirLayout) -> R
     }
 
     let saved: Option<BackupSection> = read_text(&file)?
-        .map(|text| base_yaml::from_stored_slice(text.as_bytes()))
+        .map(|text| base_yaml::from_str(&text))
         .transpose()
         .with_context(|| format!("{} is damaged", file.display()))?;
 
