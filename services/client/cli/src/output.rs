@@ -11,6 +11,7 @@ use std::io::{self, Write};
 use anyhow::Result;
 use jiff::Timestamp;
 use serde::Serialize;
+use unicode_width::UnicodeWidthStr;
 
 use self::table::{Table, format_fields};
 use crate::args::OutputFormat;
@@ -137,12 +138,12 @@ fn table_width(output: OutputFormat) -> Option<usize> {
     (output == OutputFormat::Table).then_some(width.0.into())
 }
 
-/// Breaks `text` at spaces into lines of at most `width` characters. A longer word gets a line of its own.
+/// Breaks `text` at spaces into lines of at most `width` columns. A longer word gets a line of its own.
 pub(crate) fn wrap(text: &str, width: usize) -> Vec<String> {
     let mut lines: Vec<String> = Vec::new();
     for word in text.split_whitespace() {
         match lines.last_mut() {
-            Some(line) if line.chars().count() + 1 + word.chars().count() <= width => {
+            Some(line) if line.width() + 1 + word.width() <= width => {
                 line.push(' ');
                 line.push_str(word);
             }

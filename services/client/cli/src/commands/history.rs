@@ -7,6 +7,7 @@ use fleet_model::ApiToken;
 use fleet_model::backup::{RequestedPoint, RestoreTarget, Undelete};
 use fleet_model::history::{MAX_CHANGES_PER_PAGE, ObjectChange};
 use serde_json::Value;
+use similar::{Algorithm, capture_diff_slices, group_diff_ops};
 
 use super::{FleetSession, TargetCluster};
 use crate::args::history::{DiffArgs, HistoryArgs, HistoryCommand};
@@ -15,8 +16,6 @@ use crate::output::{TableColumns, print_line, print_list, print_stderr, sanitize
 
 /// Unchanged lines around each change, as in `diff -u`.
 const CONTEXT_LINES: usize = 3;
-/// Limits the table of a comparison to 64 MB. Larger differences are shown as one replacement.
-const MAX_COMPARISONS: usize = 16 << 20;
 /// kubectl stores a copy of the applied object here, including a Secret's data.
 const LAST_APPLIED: &str = "/metadata/annotations/kubectl.kubernetes.io~1last-applied-configuration";
 /// The start of an API token's user name, which ends with its ID.
@@ -274,78 +273,24 @@ fn to_yaml(mut object: Value) -> Result<String> {
 
 /// Returns the lines of all hunks of a unified diff.
 fn unified_diff(before: &str, after: &str) -> Vec<String> {
-    let edits = edit_script(&before.lines().collect::<Vec<_>>(), &after.lines().collect::<Vec<_>>());
-    let is_shown = |index: usize| {
-        let nearby = &edits[index.saturating_sub(CONTEXT_LINES)..edits.len().min(index + CONTEXT_LINES + 1)];
-        nearby.iter().any(|(sign, _)| *sign != ' ')
-    };
-    let marked: Vec<_> =
-        edits.iter().enumerate().map(|(index, (sign, text))| (is_shown(index), *sign, *text)).collect();
+    let before: Vec<&str> = before.lines().collect();
+    let after: Vec<&str> = after.lines().collect();
+    // Like Git's, this variant limits its search, so that large unrelated texts do not take quadratic time.
+    let edits = capture_diff_slices(Algorithm::Myers, &before, &after);
+
+    // An empty range names the line before it.
+    let range = |start: usize, end: usize| format!("{},{}", start + usize::from(end > start), end - start);
     let mut lines = Vec::new();
-    let mut old_passed = 0;
-    let mut new_passed = 0;
-    for run in marked.chunk_by(|first, second| first.0 == second.0) {
-        let count_without = |excluded: char| run.iter().filter(|(_, sign, _)| *sign != excluded).count();
-        let old_count = count_without('+');
-        let new_count = count_without('-');
-        if run[0].0 {
-            // An empty range names the line before it.
-            let range = |passed: usize, count: usize| format!("{},{count}", passed + count.min(1));
-            lines.push(format!("@@ -{} +{} @@", range(old_passed, old_count), range(new_passed, new_count)));
-            lines.extend(run.iter().map(|(_, sign, text)| format!("{sign}{text}")));
-        }
-        (old_passed, new_passed) = (old_passed + old_count, new_passed + new_count);
+    for hunk in group_diff_ops(edits, CONTEXT_LINES) {
+        let (Some(first), Some(last)) = (hunk.first(), hunk.last()) else { continue };
+        let old = range(first.old_range().start, last.old_range().end);
+        let new = range(first.new_range().start, last.new_range().end);
+        lines.push(format!("@@ -{old} +{new} @@"));
+
+        let changes = hunk.iter().flat_map(|edit| edit.iter_changes(&before, &after));
+        lines.extend(changes.map(|change| format!("{}{}", change.tag(), change.value())));
     }
     lines
-}
-
-/// Returns all lines with their signs: `-`, `+`, or a space for those of a longest common subsequence.
-fn edit_script<'a>(before: &[&'a str], after: &[&'a str]) -> Vec<(char, &'a str)> {
-    let prefix = before.iter().zip(after).take_while(|(old, new)| old == new).count();
-    let old = &before[prefix..];
-    let new = &after[prefix..];
-    let suffix = old.iter().rev().zip(new.iter().rev()).take_while(|(old, new)| old == new).count();
-    let old = &old[..old.len() - suffix];
-    let new = &new[..new.len() - suffix];
-
-    let mut edits: Vec<_> = before[..prefix].iter().map(|line| (' ', *line)).collect();
-    let mut row = 0_usize;
-    let mut column = 0_usize;
-    let width = new.len() + 1;
-
-    if (old.len() + 1).saturating_mul(width) <= MAX_COMPARISONS {
-        // Each cell has the length of the longest common subsequence of `old[row..]` and `new[column..]`.
-        let mut lengths = vec![0_u32; (old.len() + 1) * width];
-        for (row, old_line) in old.iter().enumerate().rev() {
-            for (column, new_line) in new.iter().enumerate().rev() {
-                let cell = row * width + column;
-                lengths[cell] = if old_line == new_line {
-                    lengths[cell + width + 1] + 1
-                } else {
-                    lengths[cell + width].max(lengths[cell + 1])
-                };
-            }
-        }
-
-        while row < old.len() && column < new.len() {
-            let cell = row * width + column;
-            let edit = if old[row] == new[column] {
-                (' ', old[row])
-            } else if lengths[cell + width] >= lengths[cell + 1] {
-                ('-', old[row])
-            } else {
-                ('+', new[column])
-            };
-            row += usize::from(edit.0 != '+');
-            column += usize::from(edit.0 != '-');
-            edits.push(edit);
-        }
-    }
-
-    edits.extend(old[row..].iter().map(|line| ('-', *line)));
-    edits.extend(new[column..].iter().map(|line| ('+', *line)));
-    edits.extend(before[before.len() - suffix..].iter().map(|line| (' ', *line)));
-    edits
 }
 
 #[cfg(test)]
@@ -386,6 +331,16 @@ mod tests {
                 unified_diff(&before.replace(' ', "\n"), &after.replace(' ', "\n")).join("|"),
                 expected
             );
+        }
+    }
+
+    #[test]
+    fn large_texts_are_compared() {
+        let text =
+            |prefix: &str| (0..50_000).map(|line| format!("{prefix}{line}\n")).collect::<Vec<_>>().concat();
+        let before = text("a");
+        for (after, expected_lines) in [(text("b"), 100_001), (format!("first\n{before}last\n"), 10)] {
+            assert_eq!(unified_diff(&before, &after).len(), expected_lines);
         }
     }
 

@@ -2,6 +2,8 @@
 //!
 //! A pipe gets the whole table, so that `grep` finds everything.
 
+use unicode_width::{UnicodeWidthChar, UnicodeWidthStr};
+
 use super::sanitize;
 
 /// Spaces between two columns, and between those of a table that is too wide with the former.
@@ -80,7 +82,7 @@ impl Table {
     }
 
     fn widths(&self) -> Vec<usize> {
-        let width = |column: usize| self.rows.iter().map(|row| row[column].chars().count()).max();
+        let width = |column: usize| self.rows.iter().map(|row| row[column].width()).max();
         (0..self.rows[0].len()).filter_map(width).collect()
     }
 
@@ -100,25 +102,36 @@ fn total_width(widths: &[usize], gap: usize) -> usize {
     widths.iter().sum::<usize>() + gap * widths.len().saturating_sub(1)
 }
 
-/// Unlike a width in a format string, this also works for more than 65,535 characters.
+/// Unlike a width in a format string, this counts a terminal's columns, and works for more than 65,535 of them.
 fn pad(text: &str, width: usize) -> String {
-    format!("{text}{}", " ".repeat(width.saturating_sub(text.chars().count())))
+    format!("{text}{}", " ".repeat(width.saturating_sub(text.width())))
 }
 
 /// Cuts the end of a sentence, but the middle of a name, because names often differ only in their end.
 fn shorten(text: &str, width: usize) -> String {
-    let characters: Vec<char> = text.chars().collect();
-    if characters.len() <= width {
+    if text.width() <= width {
         return text.to_owned();
     }
-    let tail = if text.contains(' ') { 0 } else { width / 2 };
-    let head = &characters[..width - tail - 1];
-    head.iter().chain(&['…']).chain(&characters[characters.len() - tail..]).collect()
+    let tail_width = if text.contains(' ') { 0 } else { width / 2 };
+    let head = take_columns(text.chars(), width - tail_width - 1);
+    let tail: String = take_columns(text.chars().rev(), tail_width).chars().rev().collect();
+    // A combining character must not outlast the one that it belongs to.
+    format!("{head}…{}", tail.trim_start_matches(|character: char| character.width() == Some(0)))
+}
+
+/// Returns the first characters that fit into `width` columns.
+fn take_columns(characters: impl Iterator<Item = char>, width: usize) -> String {
+    let mut used = 0;
+    let fits = |character: &char| {
+        used += character.width().unwrap_or_default();
+        used <= width
+    };
+    characters.take_while(fits).collect()
 }
 
 /// Returns one line for each label, with the values aligned.
 pub(super) fn format_fields(fields: &[(&str, String)]) -> String {
-    let width = fields.iter().map(|(label, _)| label.len() + 1).max().unwrap_or_default();
+    let width = fields.iter().map(|(label, _)| label.width() + 1).max().unwrap_or_default();
     let mut text = String::new();
     for (label, value) in fields {
         text += format!("{}  {}", pad(&format!("{label}:"), width), sanitize(value)).trim_end();
@@ -139,6 +152,22 @@ mod tests {
     fn aligns_columns_and_escapes_control_characters() {
         let table = table(&["NAME", "B"], &[&["a", "x\u{1b}[2J"], &["longer", ""]]);
         assert_eq!(table.format(), "NAME     B\na        x?[2J\nlonger\n");
+    }
+
+    #[test]
+    fn wide_and_combining_characters_are_measured_in_columns() {
+        let table = table(&["NAME", "B"], &[&["東京都", "x"], &["cafe\u{301}", "y"]]);
+        assert_eq!(table.format(), "NAME     B\n東京都   x\ncafe\u{301}     y\n");
+
+        let accented = |count: usize| "e\u{301}".repeat(count);
+        for (text, expected) in [
+            ("東京都の本番環境".to_owned(), "東京…環境".to_owned()),
+            ("東京都の 本番環境".to_owned(), "東京都の …".to_owned()),
+            (accented(10), accented(10)),
+            (accented(11), format!("{}…{}", accented(4), accented(5))),
+        ] {
+            assert_eq!(shorten(&text, 10), expected);
+        }
     }
 
     #[test]
