@@ -46,8 +46,12 @@ async fn a_failed_conversion_is_in_the_error_log() {
     let cluster = cluster().await;
     create_established_crd(&cluster).await;
     cluster.create(WIDGETS, widget("a")).await;
-    let webhook =
-        json!({"conversionReviewVersions": ["v1"], "clientConfig": {"url": "https://127.0.0.1:1/"}});
+
+    // A port that is bound but does not listen refuses every connection.
+    let socket = tokio::net::TcpSocket::new_v4().unwrap();
+    socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let url = format!("https://{}/", socket.local_addr().unwrap());
+    let webhook = json!({"conversionReviewVersions": ["v1"], "clientConfig": {"url": url}});
     let patch = json!({"spec": {"conversion": {"strategy": "Webhook", "webhook": webhook}}});
     let patched = cluster.admin_send("PATCH", &format!("{DEFINITIONS}/widgets.example.com"), patch).await;
     assert_eq!(patched.code, 200, "{}", patched.text());
