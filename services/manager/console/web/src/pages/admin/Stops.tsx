@@ -39,7 +39,7 @@ export function StopRemedy({ remedy }: RemedyProps): ReactNode {
     <>
       {command && <Definitions rows={[["Command", <code key="command">{command}</code>], ...previewRows(remedy)]} />}
       {operator && (
-        <div className="actions">
+        <div className="buttons">
           {stop === "disk-copy" && <ChooseDisk remedy={remedy} />}
           {stop === "replicas-tied" && <ChooseReplica remedy={remedy} />}
           {stop === "quorum-lost" && <RecoverQuorum remedy={remedy} />}
