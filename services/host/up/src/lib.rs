@@ -13,6 +13,7 @@ mod clients;
 mod cloud;
 mod dedicated;
 mod dns_relay;
+mod fleet_id_check;
 mod images;
 mod manager;
 mod members;

@@ -14,10 +14,10 @@ use fleet_model::{CreateToken, EmailAddress, Role};
 use host_config::{BackupSection, ClientsSection, DatabaseSection, ManagerFile, PortSection};
 use host_roles::manager::maintain_client_files;
 use host_setup::init::{check_new_database, is_initialized, load_or_create_key, load_or_create_password};
-use manager_server::{DatabaseUrl, FleetDirectory, Manager};
+use manager_server::{DatabaseUrl, Manager};
 
 use super::{ANY_LOCAL_PORT, ZONE};
-use crate::UpArgs;
+use crate::{UpArgs, fleet_id_check};
 
 #[derive(Clone)]
 pub(super) struct LocalManager {
@@ -30,8 +30,7 @@ pub(super) struct LocalManager {
 /// Checks that the database belongs to this directory, and initializes it if it is new.
 pub(super) async fn prepare_database(options: &UpArgs, layout: &DataDirLayout) -> Result<DatabaseUrl> {
     let database = options.database.clone().unwrap_or_else(|| DatabaseUrl::Sqlite(layout.database()));
-    let directory = fleet_directory(layout);
-    manager_server::verify_and_claim_database(&directory, &database, options.adopt_database).await?;
+    fleet_id_check::verify_and_claim_database(layout, &database, options.adopt_database).await?;
     let is_initialized = is_initialized(&database).await?;
     let key = load_or_create_key(&layout.fleet_key(), is_initialized)?;
     if !is_initialized {
@@ -39,16 +38,6 @@ pub(super) async fn prepare_database(options: &UpArgs, layout: &DataDirLayout) -
         manager_server::init_fleet(&database, &key).await?;
     }
     Ok(database)
-}
-
-/// Returns the files that show to which fleet the data directory belongs.
-fn fleet_directory(layout: &DataDirLayout) -> FleetDirectory {
-    let cells: Vec<_> = (1..=u8::MAX)
-        .flat_map(|number| [layout.cell(number), layout.dedicated_cell(number)])
-        .filter(|dir| dir.is_dir())
-        .collect();
-    let cell_ids = cells.iter().filter_map(|dir| super::members::stored_cell_id(dir)).collect();
-    FleetDirectory { root: layout.root().to_owned(), record: layout.fleet_record(), cells, cell_ids }
 }
 
 /// Starts the manager, writes its configuration file, and creates the operator's credentials if they are missing.

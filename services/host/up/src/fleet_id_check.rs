@@ -6,29 +6,16 @@
 //!
 //! Not here: the other contents of either.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use anyhow::{Context, Result, bail};
 use base_files::{read_text, write_private};
 use base_ids::{CellId, FleetId};
-use futures::future::BoxFuture;
-use manager_db::DatabaseUrl;
+use client_cli::layout::DataDirLayout;
+use manager_db::{DatabaseUrl, DbError, ManagerDb};
 use serde::{Deserialize, Serialize};
 
-use crate::{DatabaseOwner, claim_database, database_owner};
-
-/// The paths in a fleet's data directory that [`verify_and_claim_database`] uses.
-#[derive(Debug, Clone)]
-pub struct FleetDirectory {
-    /// The data directory itself, for error messages.
-    pub root: PathBuf,
-    /// The file that records the fleet's ID. It is created if it is missing.
-    pub record: PathBuf,
-    /// The data directories of the cells, each with `assignments/`.
-    pub cells: Vec<PathBuf>,
-    /// The IDs of those cells, as far as they are readable.
-    pub cell_ids: Vec<CellId>,
-}
+use crate::members::stored_cell_id;
 
 /// The contents of `fleet.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,6 +37,14 @@ struct DataDirState {
     clusters: usize,
 }
 
+/// The fleet and the cells that a database records.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct DatabaseOwner {
+    /// `None` if the database is unclaimed.
+    fleet: Option<FleetId>,
+    cells: Vec<CellId>,
+}
+
 #[derive(Debug, PartialEq, Eq)]
 enum OwnershipDecision {
     /// The database already has this fleet ID.
@@ -67,56 +62,67 @@ enum OwnershipDecision {
 /// # Errors
 /// Fails if the database belongs to another fleet or does not know this directory's clusters, or if either
 /// side cannot be read or written. The message is meant for the operator.
-pub fn verify_and_claim_database<'a>(
-    directory: &'a FleetDirectory,
-    database_url: &'a DatabaseUrl,
+pub(super) async fn verify_and_claim_database(
+    layout: &DataDirLayout,
+    database_url: &DatabaseUrl,
     adopt: bool,
-) -> BoxFuture<'a, Result<()>> {
-    Box::pin(async move {
-        let data_dir = DataDirState::read(directory)?;
-        let database = match database_url {
-            // Do not open a missing database. A rejected start would leave files behind that obstruct restoring a
-            // copy.
-            DatabaseUrl::Sqlite(path) if is_missing_or_empty(path) => {
-                DatabaseOwner { fleet: None, cells: Vec::new() }
-            }
-            _ => database_owner(database_url).await.context("failed to read the database")?,
-        };
+) -> Result<()> {
+    let data_dir = DataDirState::read(layout)?;
+    let database = match database_url {
+        // Do not open a missing database. A rejected start would leave files behind that obstruct restoring a
+        // copy.
+        DatabaseUrl::Sqlite(path) if is_missing_or_empty(path) => DatabaseOwner::default(),
+        _ => database_owner(database_url).await.context("failed to read the database")?,
+    };
 
-        let decision = match check_ownership(&data_dir, &database, &directory.root, &database_url.to_string())
-        {
-            // With `--adopt-database`, accept the database as it is. If it has no ID, create a new one, because
-            // the old ID stays with the old database.
-            OwnershipDecision::Refuse(_) if adopt => {
-                database.fleet.map_or(OwnershipDecision::NewFleet, OwnershipDecision::Same)
-            }
-            decision => decision,
-        };
-
-        let (fleet, claim) = match decision {
-            OwnershipDecision::Refuse(reason) => bail!("{reason}"),
-            OwnershipDecision::Same(fleet) => (fleet, false),
-            OwnershipDecision::Claim(fleet) => (fleet, true),
-            OwnershipDecision::NewFleet => (FleetId::generate(), true),
-        };
-
-        let mut record = FleetRecord { fleet, database: database_url.to_string(), claimed: !claim };
-        if claim {
-            // Write the directory's record first. In the other order, an interrupted start would later see a
-            // database of an unknown fleet.
-            record.write(directory)?;
-            let owner = claim_database(database_url, fleet).await.context("failed to claim the database")?;
-            if owner != fleet {
-                bail!(
-                    "another fleet ({owner}) has just claimed the database {database_url}; give this fleet its \
-                 own database"
-                );
-            }
-            record.claimed = true;
+    let decision = match check_ownership(&data_dir, &database, layout.root(), &database_url.to_string()) {
+        // With `--adopt-database`, accept the database as it is. If it has no ID, create a new one, because
+        // the old ID stays with the old database.
+        OwnershipDecision::Refuse(_) if adopt => {
+            database.fleet.map_or(OwnershipDecision::NewFleet, OwnershipDecision::Same)
         }
+        decision => decision,
+    };
 
-        if data_dir.record.as_ref() == Some(&record) { Ok(()) } else { record.write(directory) }
-    })
+    let (fleet, claim) = match decision {
+        OwnershipDecision::Refuse(reason) => bail!("{reason}"),
+        OwnershipDecision::Same(fleet) => (fleet, false),
+        OwnershipDecision::Claim(fleet) => (fleet, true),
+        OwnershipDecision::NewFleet => (FleetId::generate(), true),
+    };
+
+    let mut record = FleetRecord { fleet, database: database_url.to_string(), claimed: !claim };
+    if claim {
+        // Write the directory's record first. In the other order, an interrupted start would later see a
+        // database of an unknown fleet.
+        record.write(layout)?;
+        let owner = claim_database(database_url, fleet).await.context("failed to claim the database")?;
+        if owner != fleet {
+            bail!(
+                "another fleet ({owner}) has just claimed the database {database_url}; give this fleet its \
+             own database"
+            );
+        }
+        record.claimed = true;
+    }
+
+    if data_dir.record.as_ref() == Some(&record) { Ok(()) } else { record.write(layout) }
+}
+
+/// Reads the database's owner. It applies pending migrations but changes nothing else.
+async fn database_owner(url: &DatabaseUrl) -> Result<DatabaseOwner, DbError> {
+    let db = ManagerDb::open(url).await?;
+    let (cells, fleet) = (db.cells().await, db.fleet_id().await);
+    db.close().await;
+    Ok(DatabaseOwner { cells: cells?.into_iter().map(|cell| cell.id).collect(), fleet: fleet? })
+}
+
+/// Records `fleet` as the database's owner unless it already has one. Returns the resulting owner.
+async fn claim_database(url: &DatabaseUrl, fleet: FleetId) -> Result<FleetId, DbError> {
+    let db = ManagerDb::open(url).await?;
+    let owner = db.claim_fleet(fleet).await;
+    db.close().await;
+    owner
 }
 
 /// Decides whether the data directory at `root` and the database at `database_url` belong to the same fleet.
@@ -165,9 +171,9 @@ fn check_ownership(
 }
 
 impl DataDirState {
-    fn read(directory: &FleetDirectory) -> Result<DataDirState> {
-        let file = &directory.record;
-        let record = match read_text(file)? {
+    fn read(layout: &DataDirLayout) -> Result<DataDirState> {
+        let file = layout.fleet_record();
+        let record = match read_text(&file)? {
             Some(text) => Some(serde_json::from_str(&text).with_context(|| {
                 format!(
                     "{} is damaged; remove it, and it will be recreated from the database",
@@ -176,8 +182,11 @@ impl DataDirState {
             })?),
             None => None,
         };
-        let mut data_dir = DataDirState { record, cells: directory.cell_ids.clone(), clusters: 0 };
-        for dir in &directory.cells {
+
+        let mut data_dir = DataDirState { record, ..DataDirState::default() };
+        let dirs = (1..=u8::MAX).flat_map(|number| [layout.cell(number), layout.dedicated_cell(number)]);
+        for dir in dirs.filter(|dir| dir.is_dir()) {
+            data_dir.cells.extend(stored_cell_id(&dir));
             let assigned = std::fs::read_dir(dir.join("assignments")).into_iter().flatten().flatten();
             data_dir.clusters += assigned
                 .filter(|file| file.path().extension().is_some_and(|extension| extension == "json"))
@@ -188,8 +197,8 @@ impl DataDirState {
 }
 
 impl FleetRecord {
-    fn write(&self, directory: &FleetDirectory) -> Result<()> {
-        write_private(&directory.record, &serde_json::to_vec_pretty(self)?)
+    fn write(&self, layout: &DataDirLayout) -> Result<()> {
+        write_private(&layout.fleet_record(), &serde_json::to_vec_pretty(self)?)
     }
 }
 
@@ -200,6 +209,18 @@ fn is_missing_or_empty(path: &Path) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn first_claim_wins() {
+        let dir = tempfile::tempdir().unwrap();
+        let url = DatabaseUrl::Sqlite(dir.path().join("manager.db"));
+        assert_eq!(database_owner(&url).await.unwrap(), DatabaseOwner::default());
+        let first = FleetId::generate();
+        let second = FleetId::generate();
+        assert_eq!(claim_database(&url, first).await.unwrap(), first);
+        assert_eq!(claim_database(&url, second).await.unwrap(), first);
+        assert_eq!(database_owner(&url).await.unwrap().fleet, Some(first));
+    }
 
     #[test]
     fn accepts_only_matching_database() {
