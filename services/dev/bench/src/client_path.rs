@@ -5,19 +5,15 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use base_ids::ClusterId;
 use base_poll::Wait;
 use dev_testkit::{Kubeconfig, TestFleet};
-use fleet_model::AddressRange;
 
 const ROUTE_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum ClientPath {
-    /// The gateway hands the socket to the leader's cell, as it does on the same host
-    Handover,
-    /// The gateway copies all bytes to and from the leader's cell, as it does on another host
-    Copy,
+    /// Clients connect through the gateway to the leader's cell
+    Gateway,
     /// Clients connect to a follower's cell, as they stay connected after a change of leader
     Follower,
 }
@@ -26,16 +22,7 @@ impl ClientPath {
     /// Returns `config`, changed so that its clients take this path.
     pub async fn apply(self, fleet: &TestFleet, config: Kubeconfig) -> Result<Kubeconfig> {
         match self {
-            ClientPath::Handover => Ok(config),
-            ClientPath::Copy => {
-                // Without a server name, the gateway must tell the cell the cluster, and cannot hand the socket over.
-                let label = config.server_name.split('.').next().unwrap_or_default();
-                let cluster =
-                    ClusterId::from_dns_label(label).context("the server name has no cluster ID")?;
-                let ip = AddressRange::LOOPBACK.address_of(cluster);
-                let address = SocketAddr::new(ip, config.address.port());
-                Ok(Kubeconfig { address, server_name: ip.to_string(), ..config })
-            }
+            ClientPath::Gateway => Ok(config),
             ClientPath::Follower => {
                 followers(fleet, &config).await?.pop().context("a cluster with one replica has no follower")
             }

@@ -109,7 +109,7 @@ impl CostBench {
             tokio::time::sleep(WARM_UP_TIME.min(window)).await;
             let earlier_requests = fleet.s3.requests().len();
             let between_cells = TrafficReading::between_cells(&bench.fleet)?;
-            // The gateway hands its sockets to the cells, so each byte passes this port once.
+            // This is the gateway's port. The same bytes pass again between the gateway and a cell.
             let with_clients = TrafficReading::of_ports(vec![configs[0].address.port()])?;
             let cpu_before = server.cpu()?;
             tokio::time::sleep(window).await;

@@ -341,7 +341,6 @@ impl FleetBench {
         Ok(percentiles(&format!("a page of {largest_page} clusters of one organization"), &times))
     }
 
-    /// A fake cell has no handover socket, so the gateway proxies as it does for a cell on another host.
     async fn idle_connections(
         &self,
         gateway: &RoleProcess,
@@ -361,8 +360,7 @@ impl FleetBench {
                 .is_err_and(|error| error.kind() == std::io::ErrorKind::WouldBlock);
             ensure!(is_idle, "the gateway closed an idle connection");
         }
-        let label =
-            format!("memory of a gateway with all routes and {} idle proxied connections", connections.len());
+        let label = format!("memory of a gateway with all routes and {} idle connections", connections.len());
         Ok(ResultRow::new(label, megabytes(memory)))
     }
 }

@@ -40,7 +40,7 @@ pub struct LeasesBench {
     #[arg(long, value_delimiter = ',', default_value = "1,3", value_parser = clap::value_parser!(u8).range(1..=5))]
     lease_replicas: Vec<u8>,
     /// Client paths of the section `leases`. A single replica is measured only with the first
-    #[arg(long, value_delimiter = ',', default_value = "handover,copy,follower")]
+    #[arg(long, value_delimiter = ',', default_value = "gateway,follower")]
     lease_paths: Vec<ClientPath>,
 }
 

@@ -19,18 +19,14 @@ use crate::tools;
 pub const PACKAGE: &str = "roadstead";
 
 /// The name and the arguments of each benchmark of the training. All use three replicas. Code that none of them runs is
-/// optimized for size, so they also cover the gateway's copying, followers, controllers, forks and wakes.
-const TRAINING: [(&str, &str); 6] = [
+/// optimized for size, so they also cover followers, controllers, forks and wakes.
+const TRAINING: [(&str, &str); 5] = [
     ("requests", "--only=compare --training --scale=0.3"),
-    (
-        "gateway",
-        "--only=compare --training --scale=0.2 --client-path=copy --rows=get,get-serial,watch,list-json",
-    ),
     (
         "follower",
         "--only=compare --training --scale=0.2 --client-path=follower --rows=merge-patch,get,create-serial",
     ),
-    ("leases", "--only=leases --training --lease-replicas=3 --lease-paths=handover --lease-seconds=60"),
+    ("leases", "--only=leases --training --lease-replicas=3 --lease-paths=gateway --lease-seconds=60"),
     ("tenants", "--only=tenants --tenants=6 --tenants-settle-seconds=10"),
     ("failover", "--only=replicas --clusters=10 --writes=500 --kills=2"),
 ];

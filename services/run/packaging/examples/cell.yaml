@@ -44,8 +44,8 @@ capacity:
   # The cell's total memory. Placement fills it, and near it the cell limits its largest clusters.
   # Default: the cgroup's limit, or else the machine's memory.
   memory: 48Gi
-  # The maximum number of client connections. Each needs one open file, or two if it comes from a gateway on the
-  # same machine. Default: half of the limit on open files after a reserve of 2048, and at most 50000.
+  # The maximum number of client connections. Each needs one open file.
+  # Default: half of the limit on open files after a reserve of 2048, and at most 50000.
   #connections: 50000
 
 # The memory budget of each cluster that has none of its own. Use the same value on all shared cells.

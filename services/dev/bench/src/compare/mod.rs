@@ -44,7 +44,7 @@ pub struct CompareBench {
     #[arg(long, default_value_t = 1.0, value_parser = parse_scale)]
     pub scale: f64,
     /// The way in which the clients of the section `compare` reach Roadstead
-    #[arg(long, default_value = "handover")]
+    #[arg(long, default_value = "gateway")]
     client_path: ClientPath,
     /// Measure the floor even without --upstream
     #[arg(long)]
