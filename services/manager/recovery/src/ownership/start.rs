@@ -1,4 +1,8 @@
 //! Holds a starting manager back until its database is known to be the one that the fleet uses.
+//!
+//! [`confirm`] gathers evidence and executes steps. All decisions are in `plan`.
+
+mod plan;
 
 use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
@@ -18,6 +22,7 @@ use manager_db::{DatabaseUrl, DbError, ManagerDb};
 use manager_lifecycle::LifecycleState;
 use tonic::transport::server::Connected;
 
+use self::plan::{BucketResponse, Evidence, Origin, OtherManagers, Step, Witness, next_step};
 use super::claims::{self, Claim};
 use super::{
     ASK_TIMEOUT, OBJECTION_POLL_INTERVAL, OBJECTION_WAIT, ask_managers, mode, other_database_evidence,
@@ -51,16 +56,6 @@ pub struct StartClaim {
     site: String,
 }
 
-/// The state of the other managers, as far as they respond.
-enum OtherManagers {
-    Silent,
-    SameDatabase,
-    /// The text is the evidence.
-    OtherDatabase(String),
-    /// The process of this name has this manager's ID and database.
-    SameIdentity(String),
-}
-
 /// Takes the mail server and all outbound connections away from the manager of a drill.
 ///
 /// # Errors
@@ -90,42 +85,62 @@ pub fn confirm(state: &LifecycleState) -> BoxFuture<'_, Result<Confirmation, Man
         let db = &state.db;
         let name = state.config.name.as_str();
         let record = db.owner_record().await?;
-        let is_enforced = mode(state) == SafeguardMode::Enforced;
-        if let Some(evidence) = record.refusal.as_ref().filter(|_| is_enforced) {
-            return Err(ManagerError::CopyRefused(refusal_message(state, evidence)));
-        }
-
         let claim = StartClaim { id: secret::random_hex::<16>(), site: site(&state.config) };
-        let is_restart = db.has_site(&claim.site).await?;
-        let has_witnesses = db.has_witnesses().await?;
-        let is_new_fleet = !has_witnesses && state.settings().managers.is_empty();
-        // A takeover replaces witnesses that cannot call. It does not get cells that follow other managers.
-        let is_chosen = record.is_chosen && !is_restart && !reaches_any_cell(state).await?;
-        let mut is_certain = is_restart || is_new_fleet || is_chosen;
-        unless_full(db.put_claim(name, &claim.id).await)?;
+        let mut evidence = Evidence {
+            is_enforced: mode(state) == SafeguardMode::Enforced,
+            starts_members: state.config.starts_members,
+            may_share_bucket: may_share_bucket(&state.config),
+            refusal: record.refusal.clone(),
+            ..Evidence::default()
+        };
 
-        if is_enforced {
-            is_certain |= check_other_managers(state, &claim, is_restart).await?;
-        }
-        if is_enforced && !is_certain && has_witnesses && !state.config.starts_members {
-            wait_for_evidence(state, &claim, &record).await?;
-            if db.owner_record().await?.takeovers != record.takeovers {
-                return Ok(Confirmation::TakenOver);
+        let refused = |message| Err(ManagerError::CopyRefused(message));
+        let mut has_waited = false;
+        let is_certain = loop {
+            match next_step(&evidence) {
+                Step::WriteClaim => {
+                    evidence.origin = Some(origin(state, &claim, &record).await?);
+                    unless_full(db.put_claim(name, &claim.id).await)?;
+                }
+                Step::AskManagers => {
+                    let is_restart = evidence.origin == Some(Origin::Restart);
+                    let timeout = if is_restart { RESTART_ASK_TIMEOUT } else { ASK_TIMEOUT };
+                    evidence.managers = Some(other_managers(state, &claim, timeout).await?);
+                }
+                Step::WaitForManager(reason) => {
+                    if !std::mem::replace(&mut has_waited, true) {
+                        tracing::error!("{reason}; waiting until it stops or has the same one");
+                    }
+                    tokio::time::sleep(RETRY_INTERVAL).await;
+                    evidence.managers = Some(other_managers(state, &claim, ASK_TIMEOUT).await?);
+                }
+                Step::WaitForWitness => {
+                    evidence.witness = Some(wait_for_witness(state, &claim, &record).await?)
+                }
+                Step::AskBucket => {
+                    let objection = tokio::time::timeout(FIRST_OBJECTION_WAIT, claim.ask_bucket(state)).await;
+                    evidence.bucket =
+                        Some(objection.map_or(BucketResponse::Silent, BucketResponse::Objection));
+                }
+                Step::RepeatRefusal(reason) => return refused(refusal_message(state, &reason)),
+                Step::MarkAsCopy(reason) => return refused(refuse(state, reason).await),
+                Step::RefuseFleet(reason) => {
+                    return refused(format!("this fleet is a copy: {reason}; stop that one first"));
+                }
+                Step::RefuseDirectory(manager) => {
+                    return refused(format!(
+                        "this data directory is a copy of that of the running manager {manager}; to add a manager, use \
+                         an empty data directory and another name"
+                    ));
+                }
+                Step::Reopen => return Ok(Confirmation::TakenOver),
+                Step::Start { is_certain } => break is_certain,
             }
-        }
-
-        // The member that has called may be a copy too.
-        if is_enforced
-            && !is_certain
-            && may_share_bucket(&state.config)
-            && let Ok(evidence) = tokio::time::timeout(FIRST_OBJECTION_WAIT, claim.ask_bucket(state)).await
-        {
-            return Err(ManagerError::CopyRefused(refuse(state, evidence).await));
-        }
+        };
 
         unless_full(db.put_site(name, &claim.site).await)?;
         if record.is_chosen {
-            if is_enforced && record.drill_store.is_none() {
+            if evidence.is_enforced && record.drill_store.is_none() {
                 safeguards::apply_brake(state, TAKEOVER_REASON)
                     .await
                     .map_err(|error| ManagerError::Brake(format!("{error:?}").into()))?;
@@ -133,6 +148,22 @@ pub fn confirm(state: &LifecycleState) -> BoxFuture<'_, Result<Confirmation, Man
             db.put_owner_record(&OwnerRecord { is_chosen: false, ..record }).await?;
         }
         Ok(Confirmation::Confirmed((!is_certain).then_some(claim)))
+    })
+}
+
+async fn origin(state: &LifecycleState, claim: &StartClaim, record: &OwnerRecord) -> Result<Origin, DbError> {
+    let is_restart = state.db.has_site(&claim.site).await?;
+    let has_witnesses = state.db.has_witnesses().await?;
+    Ok(if is_restart {
+        Origin::Restart
+    } else if record.is_chosen && !reaches_any_cell(state).await? {
+        Origin::Takeover
+    } else if has_witnesses {
+        Origin::Unknown
+    } else if state.settings().managers.is_empty() {
+        Origin::NewFleet
+    } else {
+        Origin::WithoutWitnesses
     })
 }
 
@@ -168,43 +199,6 @@ fn site(config: &ManagerConfig) -> String {
     secret::hash(&format!("{boot} {} {} {} {file:?}", network.display(), config.listen, config.database))
 }
 
-/// Returns true if a running manager has the same database.
-async fn check_other_managers(
-    state: &CoreState,
-    claim: &StartClaim,
-    is_restart: bool,
-) -> Result<bool, ManagerError> {
-    let mut timeout = if is_restart { RESTART_ASK_TIMEOUT } else { ASK_TIMEOUT };
-    loop {
-        match other_managers(state, claim, timeout).await? {
-            OtherManagers::Silent => return Ok(false),
-            OtherManagers::SameDatabase => return Ok(true),
-            OtherManagers::SameIdentity(name) => {
-                return Err(ManagerError::CopyRefused(format!(
-                    "this data directory is a copy of that of the running manager {name}; to add a manager, use an \
-                     empty data directory and another name"
-                )));
-            }
-            // During a failover, the other manager may still read the former primary.
-            OtherManagers::OtherDatabase(evidence) if is_restart => {
-                if std::mem::replace(&mut timeout, ASK_TIMEOUT) != ASK_TIMEOUT {
-                    tracing::error!("{evidence}; waiting until it stops or has the same one");
-                }
-                tokio::time::sleep(RETRY_INTERVAL).await;
-            }
-            // Such a copy has members of its own, and can run at another time.
-            OtherManagers::OtherDatabase(evidence) if state.config.starts_members => {
-                return Err(ManagerError::CopyRefused(format!(
-                    "this fleet is a copy: {evidence}; stop that one first"
-                )));
-            }
-            OtherManagers::OtherDatabase(evidence) => {
-                return Err(ManagerError::CopyRefused(refuse(state, evidence).await));
-            }
-        }
-    }
-}
-
 async fn other_managers(
     state: &CoreState,
     claim: &StartClaim,
@@ -231,11 +225,11 @@ async fn other_managers(
 
 /// Waits until a member calls, another manager works on this database, or the operator takes over. Silence decides
 /// nothing, because the original is silent during an outage.
-async fn wait_for_evidence(
+async fn wait_for_witness(
     state: &LifecycleState,
     claim: &StartClaim,
     record: &OwnerRecord,
-) -> Result<(), ManagerError> {
+) -> Result<Witness, ManagerError> {
     let database_changed = async {
         let lease = state.db.lease(leases::LEASE_NAME).await?;
         while state.db.lease(leases::LEASE_NAME).await? == lease
@@ -255,15 +249,17 @@ async fn wait_for_evidence(
              member that has its address in `managers`. If no cell can run, and the original is gone for good, run \
              `roadstead fleet take-over` here"
         );
-        std::future::pending().await
+        std::future::pending::<()>().await;
     };
 
     tokio::select! {
-        called = call_from_member(state) => called,
-        changed = database_changed => changed,
-        evidence = claim.ask_bucket(state) => Err(ManagerError::CopyRefused(refuse(state, evidence).await)),
-        never = explain => never,
+        called = call_from_member(state) => called?,
+        changed = database_changed => changed?,
+        evidence = claim.ask_bucket(state) => return Ok(Witness::Objection(evidence)),
+        () = explain => {}
     }
+    let is_taken_over = state.db.owner_record().await?.takeovers != record.takeovers;
+    Ok(if is_taken_over { Witness::Takeover } else { Witness::Member })
 }
 
 /// Resolves when a shared cell or a gateway connects. Members know only the addresses of the managers that they follow.
