@@ -66,6 +66,7 @@ const EXEMPT: &[(&str, &str)] = &[
     ("an operator reviews each sign-up", "list_pending_sign_ups approve_sign_up reject_sign_up"),
     ("the key files are outside Terraform", "get_fleet_key rotate_fleet_key retire_fleet_keys"),
     ("an operator confirms what may be lost", "choose_member_disk preview_quorum_recovery recover_quorum"),
+    ("an operator confirms what may be lost", "choose_cluster_replica dismiss_cluster_copy"),
     ("a person reads it before a one-time action", "preview_restore preview_undelete preview_fork"),
     ("`roadstead_cell_state` declares the state of each of a zone's cells", "get_zone update_zone"),
     ("one item of a data source's list", "get_retained_volume get_receipt"),

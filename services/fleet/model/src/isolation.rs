@@ -115,6 +115,10 @@ pub struct IsolationStatus {
     pub quarantined_clusters: u64,
     /// The first 20 of the quarantined clusters, oldest quarantine first.
     pub quarantined: Vec<QuarantinedCluster>,
+    /// The first 20 of the organizations that are quarantined only because of clusters that they have deleted.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schema(value_type = Vec<String>)]
+    pub quarantined_organizations: Vec<Slug>,
 }
 
 /// A cluster that caused a fault.

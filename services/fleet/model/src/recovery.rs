@@ -131,3 +131,12 @@ pub struct QuorumRecoveryFailure {
     pub cluster: ClusterId,
     pub reason: String,
 }
+
+/// Request to continue a cluster from one of its replicas, when they differ and no state has a majority.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ChooseReplica {
+    /// The cell that has the chosen replica.
+    #[schema(value_type = String, pattern = "^[a-z]([a-z0-9-]{0,38}[a-z0-9])?$")]
+    pub cell: Slug,
+}

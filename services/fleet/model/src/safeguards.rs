@@ -216,9 +216,10 @@ pub struct FindingRemedy {
     pub disks: Vec<DiskCandidate>,
     /// True if accepting the state of the cluster's replicas ends the finding.
     pub can_accept_state: bool,
-    /// The names of the finding's cluster and of its organization.
+    /// The name of the finding's cluster, or its ID if it is deleted.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cluster_name: Option<String>,
+    /// The name of the affected organization.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub organization: Option<String>,
 }

@@ -13,9 +13,10 @@ use utoipa::ToSchema;
 
 use crate::fleet::{CellResources, FleetMember, FleetRole};
 use crate::health::HealthReport;
-use crate::isolation::IsolationStatus;
+use crate::isolation::{IsolationStatus, QuarantinedCluster};
 use crate::probes::ProbeStatus;
-use crate::safeguards::{Brake, SafeguardFinding, SafeguardStatus};
+use crate::safeguards::{Brake, FindingRemedy, SafeguardFinding, SafeguardStatus};
+use crate::stops::Stop;
 
 // These thresholds match `services/run/packaging/monitoring/alerts.yaml`.
 const MIN_CERTIFICATE_VALIDITY: SignedDuration = SignedDuration::from_hours(14 * 24);
@@ -128,6 +129,21 @@ pub struct FleetProblem {
     /// The name of the corresponding alert, which is also the title of its entry in the runbook.
     pub alert: String,
     pub message: String,
+    /// Present for a stop that waits for the operator.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub remedy: Option<FindingRemedy>,
+}
+
+impl FleetProblem {
+    fn new(alert: &str, message: String) -> FleetProblem {
+        FleetProblem { alert: format!("Roadstead{alert}"), message, remedy: None }
+    }
+
+    /// Returns the problem of the stop that `remedy` ends, or `None` if it ends none.
+    pub fn of_stop(remedy: FindingRemedy, message: String) -> Option<FleetProblem> {
+        let alert = remedy.stop?.remedy()?.alert;
+        Some(FleetProblem { remedy: Some(remedy), ..FleetProblem::new(alert, message) })
+    }
 }
 
 /// The number of clusters in each condition.
@@ -195,21 +211,14 @@ pub struct CellStats {
 impl FleetStatus {
     /// Returns the conditions in this snapshot that need attention at the time `now`.
     pub fn find_problems(&self, now: Timestamp) -> Vec<FleetProblem> {
-        let mut problems = Vec::new();
+        let mut problems = self.finding_problems();
+        problems.extend(self.stop_problems());
         let mut check = |is_problem: bool, alert: &str, message: String| {
-            problems.extend(is_problem.then(|| FleetProblem { alert: format!("Roadstead{alert}"), message }));
+            problems.extend(is_problem.then(|| FleetProblem::new(alert, message)));
         };
-
-        for finding in &self.findings {
-            check(true, finding.safeguard.alert(), finding.message.clone());
-        }
 
         for (part, is_missing) in self.missing_parts() {
             check(is_missing, "FleetIncomplete", format!("the fleet has no {part}"));
-        }
-
-        if let Some(brake) = &self.brake {
-            check(true, "BrakeApplied", format!("{brake}; `roadstead fleet brake release` resumes them"));
         }
 
         let ClusterCounts { degraded, unavailable, unavailable_examples, .. } = &self.clusters;
@@ -223,8 +232,8 @@ impl FleetStatus {
         }
 
         let IsolationStatus { quarantined_clusters, waiting_clusters, .. } = self.isolation;
-        let message = format!("quarantined clusters: {quarantined_clusters}");
-        check(quarantined_clusters > 0, "ClustersQuarantined", message);
+        let unlisted = quarantined_clusters.saturating_sub(self.isolation.quarantined.len() as u64);
+        check(unlisted > 0, "ClustersQuarantined", format!("further quarantined clusters: {unlisted}"));
         let message = format!("clusters that wait for a dedicated cell: {waiting_clusters}");
         check(waiting_clusters > 0, "DedicatedCellNeeded", message);
 
@@ -267,6 +276,51 @@ impl FleetStatus {
             format!("members run versions {}", versions.join(" and ")),
         );
 
+        problems
+    }
+
+    /// Returns the problems of the findings. Those that one command ends, as on the cells of a tie, are one problem.
+    fn finding_problems(&self) -> Vec<FleetProblem> {
+        let mut problems: Vec<FleetProblem> = Vec::new();
+        for SafeguardFinding { safeguard, message, remedy, .. } in &self.findings {
+            if let Some(same) = problems.iter_mut().find(|problem| problem.remedy.as_ref() == Some(remedy)) {
+                same.message = format!("{}; {message}", same.message);
+            } else {
+                let stop = FleetProblem::of_stop(remedy.clone(), message.clone());
+                problems.push(stop.unwrap_or_else(|| FleetProblem::new(safeguard.alert(), message.clone())));
+            }
+        }
+        problems
+    }
+
+    /// Returns the problems of the brake and of the quarantines.
+    fn stop_problems(&self) -> Vec<FleetProblem> {
+        let mut problems = Vec::new();
+        if let Some(brake) = &self.brake {
+            problems.extend(FleetProblem::of_stop(FindingRemedy::new(Stop::Brake, &[]), brake.to_string()));
+        }
+
+        for cluster in &self.isolation.quarantined {
+            let QuarantinedCluster { organization, name, quarantine, effective_isolation, .. } = cluster;
+            let place = if effective_isolation.is_dedicated() { "isolated" } else { "not isolated yet" };
+            let message = format!(
+                "cluster {organization}/{name} is quarantined since {:.0} and {place}, because {}",
+                quarantine.since,
+                quarantine.reason()
+            );
+            let arguments = [("CLUSTER", name.as_str()), ("ORG", organization.as_str())];
+            problems
+                .extend(FleetProblem::of_stop(FindingRemedy::new(Stop::Quarantined, &arguments), message));
+        }
+
+        for name in &self.isolation.quarantined_organizations {
+            let message = format!(
+                "the quarantines of deleted clusters count against organization {name}, so shared cells serve none of \
+                 its clusters, and it cannot create any"
+            );
+            let remedy = FindingRemedy::new(Stop::OrganizationQuarantined, &[("ORG", name.as_str())]);
+            problems.extend(FleetProblem::of_stop(remedy, message));
+        }
         problems
     }
 
@@ -423,7 +477,7 @@ mod tests {
             let problems = status.find_problems(NOW);
             let actual: Vec<&str> = problems.iter().map(|found| &found.alert["Roadstead".len()..]).collect();
             assert_eq!(actual, expected);
-            for FleetProblem { alert, message } in &problems {
+            for FleetProblem { alert, message, .. } in &problems {
                 assert!(message.contains("source"), "{message}");
                 assert!(rules.contains(&format!("alert: {alert}\n")), "{alert}");
             }

@@ -8,6 +8,8 @@
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use crate::safeguards::FindingRemedy;
+
 /// A reason why part of a fleet has stopped. Later releases may add values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
@@ -78,7 +80,7 @@ impl Stop {
         let rebuild = |alert| StopRemedy {
             alert,
             command: "fleet cluster rebuild CLUSTER --org ORG",
-            kept: "Everything in the backup. The cells keep the replicas' files in store/damaged.",
+            kept: "Everything in the backup. A cell that is not lost keeps its replica's files in store/damaged.",
             lost: "The writes that are not in the backup.",
         };
         Some(match self {
@@ -86,7 +88,7 @@ impl Stop {
                 alert: "BrakeApplied",
                 command: "fleet brake release",
                 kept: "Everything that is not due for deletion.",
-                lost: "The deleted clusters, restore points and cloud resources that have become due meanwhile.",
+                lost: "Everything that has become due meanwhile, such as deleted clusters, restore points and cloud resources.",
             },
             Stop::DatabaseCopy => StopRemedy {
                 alert: "FleetOwnerConflict",
@@ -104,19 +106,19 @@ impl Stop {
                 alert: "ClockSkew",
                 command: "fleet confirm-clock",
                 kept: "Everything that has not expired by the manager's clock.",
-                lost: "The deleted clusters and restore points that have expired by that clock.",
+                lost: "Everything that has expired by that clock, such as deleted clusters and restore points.",
             },
             Stop::ReplicasTied => StopRemedy {
                 alert: "ReplicasDiverged",
                 command: "fleet cluster choose-replica CLUSTER --org ORG --cell CELL",
-                kept: "The state of the chosen cell's replica. The other cells keep a copy of theirs for export.",
-                lost: "The cluster no longer serves the writes that only the other replicas have.",
+                kept: "The state of the chosen cell's replica. The other cells keep a copy of theirs until you dismiss it.",
+                lost: "The cluster does not get the writes that only the other replicas have.",
             },
             Stop::ReplicaSetAside => StopRemedy {
                 alert: "ReplicasDiverged",
                 command: "fleet cluster dismiss-copy CLUSTER --org ORG",
-                kept: "The running cluster and its backup, unchanged.",
-                lost: "The copy, with the writes that only it has, once the cluster has left the cell.",
+                kept: "The cluster and its backup, unless a purge waits for the copy. That purge continues.",
+                lost: "Each set-aside copy, with the writes that only it has, once the cluster has left its cell.",
             },
             Stop::BehindBackup | Stop::ReplicaReplaced => rebuild("BackupHistoryConflict"),
             Stop::BackupConflict => StopRemedy {
@@ -136,7 +138,7 @@ impl Stop {
                 alert: "ClustersQuarantined",
                 command: "fleet cluster release CLUSTER --org ORG",
                 kept: "All of the cluster's data.",
-                lost: "No data. The cluster returns to shared cells, where it can cause the fault again.",
+                lost: "No data. Unless its isolation is dedicated, the cluster returns to shared cells and can harm them again.",
             },
             Stop::OrganizationQuarantined => StopRemedy {
                 alert: "ClustersQuarantined",
@@ -149,10 +151,46 @@ impl Stop {
     }
 }
 
-impl StopRemedy {
-    /// Returns the command line, with the value of each of `arguments` in place of its name.
-    pub fn command_line(&self, arguments: &[(&str, &str)]) -> String {
-        let fill = |word| arguments.iter().find(|(name, _)| *name == word).map_or(word, |(_, value)| *value);
-        format!("roadstead {}", self.command.split(' ').map(fill).collect::<Vec<&str>>().join(" "))
+impl FindingRemedy {
+    /// Returns the remedy of `stop`. In its command, the value of each of `arguments` takes the place of its name.
+    pub fn new(stop: Stop, arguments: &[(&str, &str)]) -> FindingRemedy {
+        let Some(StopRemedy { command, kept, lost, .. }) = stop.remedy() else {
+            return FindingRemedy::default();
+        };
+        let value = |word: &str| {
+            arguments.iter().find(|(name, _)| *name == word).map(|(_, value)| (*value).to_owned())
+        };
+        let words: Vec<String> =
+            command.split(' ').map(|word| value(word).unwrap_or_else(|| word.to_owned())).collect();
+
+        FindingRemedy {
+            stop: Some(stop),
+            command: Some(format!("roadstead {}", words.join(" "))),
+            kept: Some(kept.to_owned()),
+            lost: Some(lost.to_owned()),
+            cluster_name: value("CLUSTER"),
+            organization: value("ORG"),
+            ..FindingRemedy::default()
+        }
+    }
+
+    /// Returns the lines that say what the command keeps and loses.
+    pub fn preview(&self) -> Vec<String> {
+        let kept = self.kept.iter().map(|kept| format!("Keeps: {kept}"));
+        kept.chain(self.lost.iter().map(|lost| format!("Loses: {lost}"))).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_stop_has_a_shipped_alert() {
+        let rules = include_str!("../../../run/packaging/monitoring/alerts.yaml");
+        for stop in Stop::ALL {
+            let alert = stop.remedy().unwrap().alert;
+            assert!(rules.contains(&format!("alert: Roadstead{alert}\n")), "{stop:?}");
+        }
     }
 }

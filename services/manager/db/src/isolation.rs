@@ -8,7 +8,7 @@
 use std::collections::HashMap;
 
 use base_clock::Timestamp;
-use base_ids::{CellId, ClusterId, OrgId};
+use base_ids::{CellId, ClusterId, OrgId, Slug};
 use fleet_model::Quarantine;
 
 use super::clusters::{ClusterRow, IdRow};
@@ -19,6 +19,10 @@ use super::{CountRow, DbError, DbTransaction, ManagerDb, from_row, sql, to_json}
 struct MessageRow(ClusterId, String);
 
 from_row!(MessageRow("cluster_id", "message"));
+
+struct NameRow(Slug);
+
+from_row!(NameRow("name"));
 
 impl ManagerDb {
     /// Quarantines a cluster for a fault at the assignment's `generation`, and records the finished `operation`.
@@ -61,6 +65,17 @@ impl ManagerDb {
         let select = sql("SELECT cluster_id AS id FROM quarantines q WHERE organization_id = $1 AND NOT EXISTS
              (SELECT 1 FROM clusters c WHERE c.id = q.cluster_id AND c.deleted_ms IS NULL AND c.state <> 'deleting')");
         Ok(self.all::<IdRow>(select.bind(organization)).await?.into_iter().map(|row| row.0).collect())
+    }
+
+    /// Returns up to `limit` organizations that would not be quarantined without their deleted or purged clusters.
+    pub async fn organizations_quarantined_by_deleted_clusters(
+        &self,
+        limit: i64,
+    ) -> Result<Vec<Slug>, DbError> {
+        let select = sql("SELECT o.name AS name FROM quarantines q JOIN organizations o ON o.id = q.organization_id
+                 LEFT JOIN clusters c ON c.id = q.cluster_id AND c.deleted_ms IS NULL AND c.state <> 'deleting'
+             GROUP BY o.name HAVING COUNT(*) > 1 AND COUNT(c.id) < 2 ORDER BY o.name LIMIT $1");
+        Ok(self.all::<NameRow>(select.bind(limit)).await?.into_iter().map(|row| row.0).collect())
     }
 
     /// Returns true if two or more quarantines count against the organization.

@@ -307,6 +307,11 @@ fn add_fleet_metrics(metrics: &mut MetricSet, status: &FleetStatus) {
             status.isolation.quarantined_clusters,
         ),
         (
+            "organizations_quarantined",
+            "Organizations that are quarantined because of deleted clusters, up to 20",
+            status.isolation.quarantined_organizations.len() as u64,
+        ),
+        (
             "clusters_awaiting_dedicated_cell",
             "Clusters that wait for a dedicated cell",
             status.isolation.waiting_clusters,

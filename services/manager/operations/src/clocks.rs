@@ -11,7 +11,8 @@ use base_ids::{FleetMemberId, Slug};
 use fleet_model::clock::{ClockReading, clocks_agree};
 use fleet_model::fleet::FleetMember;
 use fleet_model::replication::CellState;
-use fleet_model::safeguards::{Safeguard, SafeguardFinding, SafeguardMode};
+use fleet_model::safeguards::{FindingRemedy, Safeguard, SafeguardFinding, SafeguardMode};
+use fleet_model::stops::Stop;
 use futures::future::BoxFuture;
 use futures::stream::{self, StreamExt};
 use manager_core::clock::Voters;
@@ -138,13 +139,13 @@ pub(crate) fn findings(state: &OperationsState, members: &[FleetMember]) -> Vec<
     if !state.config.compare_clocks {
         return findings;
     }
-    let mut report = |member: Option<&Slug>, message: String| {
+    let mut report = |member: Option<&Slug>, stop: Option<Stop>, message: String| {
         findings.push(SafeguardFinding {
             safeguard: Safeguard::Clock,
             member: member.cloned(),
             cluster: None,
             message,
-            remedy: Default::default(),
+            remedy: stop.map(|stop| FindingRemedy::new(stop, &[])).unwrap_or_default(),
         });
     };
 
@@ -153,14 +154,14 @@ pub(crate) fn findings(state: &OperationsState, members: &[FleetMember]) -> Vec<
         let effect = if is_enforced(state) { ", so purging and pruning wait" } else { "" };
         let message = format!(
             "the clock has jumped {} ahead, or the fleet was stopped for that long, and no other machine confirms \
-             it{effect}; if it is now {now:.0}, run `roadstead fleet confirm-clock`",
+             it{effect}; check that it is now {now:.0}",
             describe_duration(jump)
         );
-        report(Some(&state.config.name), message);
+        report(Some(&state.config.name), Some(Stop::ClockJump), message);
     }
 
     if let Some(skew) = state.time.database_time().and_then(|time| describe_skew(time, now)) {
-        report(None, format!("the clock of the database is {skew} the fleet's time"));
+        report(None, None, format!("the clock of the database is {skew} the fleet's time"));
     }
 
     for FleetMember { id, role, name, .. } in members {
@@ -170,7 +171,7 @@ pub(crate) fn findings(state: &OperationsState, members: &[FleetMember]) -> Vec<
             false => state.time.cell_time(*id).or_else(from_admin_port),
         };
         if let Some(skew) = time.and_then(|time| describe_skew(time, now)) {
-            report(Some(name), format!("the clock of {role} {name} is {skew} the fleet's time"));
+            report(Some(name), None, format!("the clock of {role} {name} is {skew} the fleet's time"));
         }
     }
     findings

@@ -5,9 +5,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use base_ids::{CellId, ClusterId};
+use base_ids::{CellId, ClusterId, Slug};
+use fleet_model::Cluster;
 use fleet_model::safeguards::{FindingRemedy, Safeguard, SafeguardFinding, SafeguardStatus};
-use fleet_model::status::{CellStats, CellStatus, ClusterCounts, ClusterLoad, FleetStatus, HeavyCluster};
+use fleet_model::status::{
+    CellStats, CellStatus, ClusterCounts, ClusterLoad, FleetProblem, FleetStatus, HeavyCluster,
+};
+use fleet_model::stops::Stop;
 use fleet_rpc::GetStatsRequest;
 use futures::future::{BoxFuture, join_all};
 use manager_core::fleet_key::{KeyRotation, ROTATION_NAME, RotationStep};
@@ -16,6 +20,7 @@ use manager_lifecycle::backup_store::store_check;
 use manager_lifecycle::health;
 use manager_lifecycle::observe::{self, ReplicaOutage};
 use manager_recovery::backup_verification;
+use manager_recovery::disaster_recovery::lost_quorum;
 
 use crate::{OperationsState, members, replicas};
 
@@ -32,8 +37,9 @@ pub async fn with_cell_stats(state: &OperationsState) -> Result<FleetStatus, DbE
     let stats = join_all(cells.iter().map(|cell| fetch_stats(state, cell))).await;
     status.heaviest_clusters = heaviest_clusters(state, &stats).await?;
     status.cells.iter_mut().zip(stats).for_each(|(cell, stats)| cell.stats = stats);
-    collect_cell_findings(state, &mut status).await?;
-    status.problems = status.find_problems(state.now());
+    collect_cell_findings(state, &cells, &mut status).await?;
+    status.problems = loss_problems(state, &cells, &status).await?;
+    status.problems.extend(status.find_problems(state.now()));
     Ok(status)
 }
 
@@ -141,33 +147,148 @@ fn missing_database_file(state: &OperationsState) -> Option<SafeguardFinding> {
     })
 }
 
-/// Moves the cells' findings into the fleet's list, and starts each message with the names of its cluster and cell.
-async fn collect_cell_findings(state: &OperationsState, status: &mut FleetStatus) -> Result<(), DbError> {
-    for cell in &mut status.cells {
-        let Some(stats) = cell.stats.as_mut().filter(|stats| !stats.findings.is_empty()) else { continue };
-        stats.findings.truncate(MAX_EXAMPLES);
-        let ids = stats.findings.iter().filter_map(|finding| finding.cluster).collect();
+/// Moves the cells' findings into the fleet's list, starts each message with the names of its cluster and cell, and
+/// completes the remedies. `cells` has the order of the cells in `status`.
+async fn collect_cell_findings(
+    state: &OperationsState,
+    cells: &[CellRow],
+    status: &mut FleetStatus,
+) -> Result<(), DbError> {
+    let mut tied_cells: BTreeMap<Option<ClusterId>, BTreeSet<String>> = BTreeMap::new();
+    for (index, cell) in cells.iter().enumerate() {
+        let stats = status.cells[index].stats.as_mut();
+        let Some(stats) = stats.filter(|stats| !stats.findings.is_empty()) else { continue };
+        let mut findings = std::mem::take(&mut stats.findings);
+        findings.truncate(MAX_EXAMPLES);
+        let ids = findings.iter().filter_map(|finding| finding.cluster).collect();
         let rows = state.db.cluster_rows(&ids).await?;
 
-        for mut finding in stats.findings.drain(..) {
-            let cluster =
-                rows.iter().map(|row| &row.cluster).find(|cluster| finding.cluster == Some(cluster.id));
-            let replica =
-                cluster.map(|cluster| format!("cluster {}/{} on ", cluster.organization, cluster.name));
-            finding.message =
-                format!("{}cell {}: {}", replica.unwrap_or_default(), cell.name, finding.message);
+        for mut finding in findings {
+            // A cell that was taken over must not choose the operator's command or its arguments.
+            let reported = std::mem::take(&mut finding.remedy);
             finding.member = Some(cell.name.clone());
-            // A cell that was taken over must not choose the arguments of the operator's command.
-            finding.remedy = FindingRemedy {
-                can_accept_state: finding.remedy.can_accept_state,
-                cluster_name: cluster.map(|cluster| cluster.name.to_string()),
-                organization: cluster.map(|cluster| cluster.organization.to_string()),
-                ..FindingRemedy::default()
-            };
+            finding.message = format!("cell {}: {}", cell.name, finding.message);
+            if let Some(row) = rows.iter().find(|row| finding.cluster == Some(row.cluster.id)) {
+                let cluster = &row.cluster;
+                let (remedy, note) = replica_remedy(state, cluster, cell.id, &reported).await?;
+                finding.remedy = remedy;
+                finding.message =
+                    format!("cluster {}/{} on {}{note}", cluster.organization, cluster.name, finding.message);
+            }
+
+            if finding.remedy.stop == Some(Stop::ReplicasTied) {
+                tied_cells.entry(finding.cluster).or_default().insert(cell.name.to_string());
+            }
             status.findings.push(finding);
         }
     }
+
+    for finding in
+        status.findings.iter_mut().filter(|finding| finding.remedy.stop == Some(Stop::ReplicasTied))
+    {
+        finding.remedy.cells = tied_cells[&finding.cluster].iter().cloned().collect();
+    }
     Ok(())
+}
+
+/// Returns the remedy for a finding of `cell` about its replica of `cluster`, and an addition to the message. The
+/// remedy has a command only if that would reach the replica.
+async fn replica_remedy(
+    state: &OperationsState,
+    cluster: &Cluster,
+    cell: CellId,
+    reported: &FindingRemedy,
+) -> Result<(FindingRemedy, &'static str), DbError> {
+    let is_listed = cluster.cells.contains(&cell);
+    let is_deleted = cluster.retention.is_some();
+    let (stop, note) = match reported.stop {
+        Some(Stop::ReplicaSetAside) => {
+            let stale = state.db.stale_replicas(Some(cluster.id)).await?;
+            let is_reached = is_listed || stale.iter().any(|replica| replica.cell == cell);
+            (reported.stop.filter(|_| is_reached), "")
+        }
+        Some(Stop::ReplicaReplaced) if !is_listed => (None, "; the manager deletes the replica by itself"),
+        Some(Stop::ReplicasTied | Stop::BehindBackup | Stop::BackupConflict | Stop::ReplicaReplaced)
+            if is_listed =>
+        {
+            if is_deleted {
+                (None, "; the cluster is deleted, so recover it first")
+            } else {
+                (reported.stop, "")
+            }
+        }
+        _ => (None, ""),
+    };
+
+    // Another cluster may have taken the name of a deleted one.
+    let name = if is_deleted { cluster.id.to_string() } else { cluster.name.to_string() };
+    let arguments = [("CLUSTER", name.as_str()), ("ORG", cluster.organization.as_str())];
+    let mut remedy = stop.map(|stop| FindingRemedy::new(stop, &arguments)).unwrap_or_default();
+    remedy.can_accept_state = reported.can_accept_state && is_listed && !is_deleted;
+    remedy.cluster_name = Some(name);
+    remedy.organization = Some(cluster.organization.to_string());
+    Ok((remedy, note))
+}
+
+/// Returns the problems of the clusters that have lost all of their replicas, or their majority.
+async fn loss_problems(
+    state: &OperationsState,
+    cells: &[CellRow],
+    status: &FleetStatus,
+) -> Result<Vec<FleetProblem>, DbError> {
+    // These findings say more, and their command also serves if the cluster's other cells are lost.
+    let mut stops = lost_quorum::find_stops(state, cells).await?;
+    for finding in &status.findings {
+        if let Some(id) = finding.cluster
+            && matches!(
+                finding.remedy.stop,
+                Some(Stop::ReplicasTied | Stop::BehindBackup | Stop::ReplicaReplaced)
+            )
+        {
+            stops.remove(&id);
+        }
+    }
+    let with_stop = |stop: Stop| -> Vec<ClusterId> {
+        stops.iter().filter(|(_, found)| **found == stop).map(|(id, _)| *id).collect()
+    };
+    let without_replicas = with_stop(Stop::ReplicasLost);
+    let without_quorum = with_stop(Stop::QuorumLost);
+
+    let mut problems = Vec::new();
+    if status.backup_store.is_some() {
+        for (organization, name) in example_names(state, without_replicas).await? {
+            let message =
+                format!("all replicas of cluster {organization}/{name} are damaged or on lost cells");
+            let arguments = [("CLUSTER", name.as_str()), ("ORG", organization.as_str())];
+            problems
+                .extend(FleetProblem::of_stop(FindingRemedy::new(Stop::ReplicasLost, &arguments), message));
+        }
+    }
+
+    let count = without_quorum.len();
+    if count > 0 {
+        let examples = qualified_names(example_names(state, without_quorum).await?).join(", ");
+        let message = format!("clusters whose majority is on lost cells: {count} ({examples})");
+        problems.extend(FleetProblem::of_stop(FindingRemedy::new(Stop::QuorumLost, &[]), message));
+    }
+    Ok(problems)
+}
+
+/// Returns the organizations and names of the first [`MAX_EXAMPLES`] clusters, sorted.
+async fn example_names(
+    state: &OperationsState,
+    ids: Vec<ClusterId>,
+) -> Result<BTreeSet<(Slug, Slug)>, DbError> {
+    if ids.is_empty() {
+        return Ok(BTreeSet::new());
+    }
+    let examples: BTreeSet<ClusterId> = ids.into_iter().take(MAX_EXAMPLES).collect();
+    let rows = state.db.cluster_rows(&examples).await?;
+    Ok(rows.into_iter().map(|row| (row.cluster.organization, row.cluster.name)).collect())
+}
+
+fn qualified_names(names: BTreeSet<(Slug, Slug)>) -> Vec<String> {
+    names.into_iter().map(|(organization, name)| format!("{organization}/{name}")).collect()
 }
 
 async fn fetch_stats(state: &OperationsState, cell: &CellRow) -> Option<CellStats> {
@@ -210,11 +331,6 @@ async fn count_clusters(state: &OperationsState, cells: &[CellRow]) -> Result<Cl
 
     counts.degraded = degraded.difference(&unavailable).count() as u64;
     counts.unavailable = unavailable.len() as u64;
-    if !unavailable.is_empty() {
-        let rows = state.db.cluster_rows(&unavailable.into_iter().take(MAX_EXAMPLES).collect()).await?;
-        let names = rows.iter().map(|row| format!("{}/{}", row.cluster.organization, row.cluster.name));
-        counts.unavailable_examples = names.collect();
-        counts.unavailable_examples.sort();
-    }
+    counts.unavailable_examples = qualified_names(example_names(state, Vec::from_iter(unavailable)).await?);
     Ok(counts)
 }

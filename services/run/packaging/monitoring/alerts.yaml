@@ -94,7 +94,7 @@ groups:
           summary: Some clusters have a replica that is missing or does not serve.
           runbook: docs/operations/runbook.md#roadsteadclustersdegraded
       - alert: RoadsteadClustersQuarantined
-        expr: 'min(roadstead_fleet_clusters_quarantined) > 0'
+        expr: 'min(roadstead_fleet_clusters_quarantined) > 0 or min(roadstead_fleet_organizations_quarantined) > 0'
         for: 1m
         labels: { severity: warning }
         annotations:

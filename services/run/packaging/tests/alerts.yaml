@@ -229,6 +229,15 @@ tests:
       - expr: count(ALERTS{alertname="RoadsteadClustersQuarantined",alertstate="firing"})
         eval_time: 1h
         exp_samples: [{ value: 1 }]
+  - name: RoadsteadClustersQuarantined fires for deleted clusters
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_fleet_clusters_quarantined', values: '0x70' }
+      - { series: 'roadstead_fleet_organizations_quarantined', values: '1x70' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadClustersQuarantined",alertstate="firing"})
+        eval_time: 1h
+        exp_samples: [{ value: 1 }]
   - name: RoadsteadClustersQuarantined stays quiet
     interval: 1m
     input_series:

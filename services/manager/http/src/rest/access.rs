@@ -307,7 +307,16 @@ async fn check_caller(
         | RequiredAccess::ClusterAdmin
         | RequiredAccess::ClusterData => {
             let (organization, role) = visible_organization(state, &caller, organization).await?;
-            let stored_cluster = state.db.cluster(organization.id, cluster).await?;
+            let mut stored_cluster = state.db.cluster(organization.id, cluster).await?;
+            // The purge of a deleted cluster waits for its set-aside copies.
+            if route.ends_with("/dismiss-copy")
+                && caller.is_operator()
+                && let Ok(id) = cluster.parse::<ClusterId>()
+            {
+                let row = state.db.cluster_row(id).await?;
+                stored_cluster =
+                    row.filter(|row| row.organization_id == organization.id).map(|row| row.cluster);
+            }
             let cluster = stored_cluster
                 .filter(|cluster| caller.only_cluster.is_none_or(|allowed_id| allowed_id == cluster.id))
                 .ok_or(ApiError::NotFound("cluster"))?;

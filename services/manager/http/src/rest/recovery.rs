@@ -10,13 +10,13 @@ use axum::middleware::Next;
 use axum::response::Response;
 use fleet_model::Cluster;
 use fleet_model::recovery::{
-    ManagerBackup, QuorumRecoveryPlan, QuorumRecoveryResult, RecoverQuorum, RecoveryStatus,
+    ChooseReplica, ManagerBackup, QuorumRecoveryPlan, QuorumRecoveryResult, RecoverQuorum, RecoveryStatus,
 };
 use manager_core::problem::{ApiError, FieldErrors};
 use manager_lifecycle::LifecycleState;
 use manager_lifecycle::backup_store::BucketError;
 use manager_lifecycle::freshness::{self, Freshness};
-use manager_recovery::disaster_recovery::{backups, histories, lost_clusters, lost_quorum};
+use manager_recovery::disaster_recovery::{backups, histories, lost_clusters, lost_quorum, ties};
 use manager_recovery::{RecoveryError, journal};
 
 use super::ApiResult;
@@ -88,6 +88,32 @@ pub(super) async fn accept_state(
 ) -> ApiResult<Json<Cluster>> {
     histories::accept_state(&state, &ctx.cluster).await?;
     Ok(Json(ctx.cluster))
+}
+
+#[utoipa::path(post, path = "/api/v1/organizations/{organization}/clusters/{cluster}/dismiss-copy", operation_id = "dismiss_cluster_copy",
+    description = "Dismisses the copies of replicas that differed from the others. For a deleted cluster, pass its ID.",
+    params(("organization" = String, Path), ("cluster" = String, Path)),
+    responses((status = 200, description = "Each copy is erased once the cluster has left its cell. The replicas do not change.", body = Cluster)))]
+pub(super) async fn dismiss_copy(
+    state: State<Arc<LifecycleState>>,
+    ctx: ClusterContext,
+) -> ApiResult<Json<Cluster>> {
+    histories::dismiss_copy(&state, &ctx.cluster).await?;
+    Ok(Json(ctx.cluster))
+}
+
+#[utoipa::path(post, path = "/api/v1/organizations/{organization}/clusters/{cluster}/choose-replica", operation_id = "choose_cluster_replica",
+    params(("organization" = String, Path), ("cluster" = String, Path)), request_body = ChooseReplica,
+    responses((status = 200, description = "The cluster continues from the chosen replica. The other cells keep a copy of theirs until it is dismissed.", body = Cluster),
+        (status = 409, description = "The replica is not in a tie, a cell that is not lost does not respond, or a copy cannot be kept.")))]
+pub(super) async fn choose_replica(
+    state: State<Arc<LifecycleState>>,
+    ctx: ClusterContext,
+    JsonBody(request): JsonBody<ChooseReplica>,
+) -> ApiResult<Json<Cluster>> {
+    ties::choose_replica(&state, ctx.cluster.id, &request.cell).await?;
+    let row = state.db.cluster_row(ctx.cluster.id).await?;
+    Ok(Json(row.ok_or(ApiError::NotFound("cluster"))?.cluster))
 }
 
 #[utoipa::path(get, path = "/api/v1/fleet/quorum-recovery", operation_id = "preview_quorum_recovery",

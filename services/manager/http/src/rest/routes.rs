@@ -272,6 +272,8 @@ pub(super) fn operations() -> Vec<OperationSpec> {
         operation!(ClusterAdmin, super::restores::get),
         operation!(Cluster(Role::Operator), super::recovery::rebuild),
         operation!(Cluster(Role::Operator), super::recovery::accept_state),
+        operation!(Cluster(Role::Operator), super::recovery::dismiss_copy),
+        operation!(Cluster(Role::Operator), super::recovery::choose_replica),
         operation!(Operator, super::recovery::back_up),
         operation!(Operator, super::recovery::status),
         operation!(Operator, super::recovery::preview_quorum_recovery),

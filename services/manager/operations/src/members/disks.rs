@@ -11,6 +11,7 @@ use base_mtls::Peer;
 use fleet_model::fleet::FleetMember;
 use fleet_model::member_disk::{DiskHistory, DiskVerdict, MemberDisks, ReportedDisk};
 use fleet_model::safeguards::{DiskCandidate, FindingRemedy, Safeguard, SafeguardFinding, SafeguardMode};
+use fleet_model::stops::Stop;
 use fleet_rpc::{ReportDiskRequest, ReportDiskResponse};
 use futures::future::BoxFuture;
 use manager_core::problem::{ApiError, MAX_PATCH_ATTEMPTS, concurrent_modification};
@@ -123,8 +124,7 @@ pub fn choose<'a>(
     })
 }
 
-/// Returns one finding for each refused disk about which the operator has not decided. The console's `findings.ts`
-/// reads the disks from the message.
+/// Returns one finding for each refused disk about which the operator has not decided.
 pub(crate) async fn findings(
     state: &OperationsState,
     members: &[FleetMember],
@@ -151,7 +151,7 @@ pub(crate) async fn findings(
             let remedy = FindingRemedy {
                 member_id: Some(row.member.to_string()),
                 disks: disks.into_iter().filter(|disk| !disk.id.is_empty()).collect(),
-                ..FindingRemedy::default()
+                ..FindingRemedy::new(Stop::DiskCopy, &[("ROLE", role.as_str()), ("MEMBER", name.as_str())])
             };
             findings.push(SafeguardFinding {
                 remedy,
@@ -159,8 +159,7 @@ pub(crate) async fn findings(
                 member: Some(name.clone()),
                 cluster: None,
                 message: format!(
-                    "{role} {name}: {} is an old or cloned copy of {}, and {effect}; keep one of them with \
-                     `roadstead fleet choose-disk {role} {name} DISK`",
+                    "{role} {name}: {} is an old or cloned copy of {}, and {effect}",
                     describe(&refused.disk),
                     describe(&row.disks.accepted),
                 ),

@@ -36,8 +36,8 @@ const ROUND_INTERVAL: Duration = Duration::from_secs(2);
 const MIN_ROUND_INTERVAL: Duration = Duration::from_millis(100);
 /// The limit of `ClusterFault.activity`, which is enforced again because the text is stored and shown.
 const MAX_ACTIVITY_CHARS: usize = 512;
-/// Maximum number of quarantined clusters that the fleet's status names: about one screen.
-const MAX_LISTED: usize = 20;
+/// Maximum number of quarantined clusters, and of organizations, that the fleet's status names: about one screen.
+const MAX_LISTED: u8 = 20;
 
 const WAITING_FOR_CELL: &str = "waiting for a free dedicated cell";
 const WAITING_FOR_LIMIT: &str = "waiting, because the organization has reached its limit of dedicated cells";
@@ -387,11 +387,14 @@ pub async fn waiting_hosts(state: &OperationsState) -> Result<Vec<String>, DbErr
 
 /// Counts the dedicated cells, and the clusters that are quarantined or wait for a cell.
 pub(crate) async fn status(state: &OperationsState, cells: &[CellRow]) -> Result<IsolationStatus, DbError> {
+    let quarantined_organizations =
+        state.db.organizations_quarantined_by_deleted_clusters(MAX_LISTED.into()).await?;
     let mut fleet = observed_cells(state, cells);
     let dedicated = || fleet.values().filter(|cell| cell.dedicated && cell.state != CellState::Lost);
     let mut status = IsolationStatus {
         dedicated_cells: dedicated().count() as u64,
         free_dedicated_cells: dedicated().filter(|cell| cell.is_free_dedicated()).count() as u64,
+        quarantined_organizations,
         ..IsolationStatus::default()
     };
 
@@ -415,6 +418,6 @@ pub(crate) async fn status(state: &OperationsState, cells: &[CellRow]) -> Result
         }
     }
 
-    status.quarantined.truncate(MAX_LISTED);
+    status.quarantined.truncate(MAX_LISTED.into());
     Ok(status)
 }

@@ -95,7 +95,7 @@ async fn publish(state: &LifecycleState, cells: &[CellRow], replaced: StaleRepli
     None
 }
 
-/// Tells each cell of a cluster that the replicas' present state is the one that counts.
+/// Tells each cell of a cluster that the replicas' present state counts, and not the backup's.
 ///
 /// # Errors
 /// `Unavailable` if a cell has not confirmed it. The others have acted, and the call can be repeated.
@@ -103,25 +103,44 @@ pub fn accept_state<'a>(
     state: &'a LifecycleState,
     cluster: &'a Cluster,
 ) -> BoxFuture<'a, Result<(), ApiError>> {
-    Box::pin(async move {
-        let mut cells = state.db.cells().await?;
-        let mut stale = state.db.stale_replicas(Some(cluster.id)).await?;
-        stale.retain(|replica| state.observed.can_write(replica.cell));
-        cells.retain(|cell| {
-            cluster.cells.contains(&cell.id) || stale.iter().any(|replica| replica.cell == cell.id)
-        });
+    let request = AcceptStateRequest { cluster_id: cluster.id.to_string(), has_left: false };
+    Box::pin(tell_cells(state, cluster.cells.clone(), request))
+}
 
-        let mut failures = Vec::new();
-        for cell in &cells {
-            let request = AcceptStateRequest {
-                cluster_id: cluster.id.to_string(),
-                has_left: !cluster.cells.contains(&cell.id),
-            };
-            if let Err(status) = async { recovery_client(state, cell)?.accept_state(request).await }.await {
-                // Only the operator can call this, so the cell's message may be shown.
-                failures.push(format!("cell {}: {}", cell.name, status.message()));
-            }
-        }
-        if failures.is_empty() { Ok(()) } else { Err(ApiError::Unavailable(failures.join("; "))) }
+/// Lets a cluster's cells, and the reachable ones that it has left, erase their set-aside copies with their replicas.
+///
+/// # Errors
+/// As [`accept_state`].
+pub fn dismiss_copy<'a>(
+    state: &'a LifecycleState,
+    cluster: &'a Cluster,
+) -> BoxFuture<'a, Result<(), ApiError>> {
+    Box::pin(async move {
+        let stale = state.db.stale_replicas(Some(cluster.id)).await?;
+        let mut targets = cluster.cells.clone();
+        targets
+            .extend(stale.iter().map(|replica| replica.cell).filter(|cell| state.observed.can_write(*cell)));
+
+        let request = AcceptStateRequest { cluster_id: cluster.id.to_string(), has_left: true };
+        tell_cells(state, targets, request).await
     })
+}
+
+async fn tell_cells(
+    state: &LifecycleState,
+    targets: Vec<CellId>,
+    request: AcceptStateRequest,
+) -> Result<(), ApiError> {
+    let mut cells = state.db.cells().await?;
+    cells.retain(|cell| targets.contains(&cell.id));
+
+    let mut failures = Vec::new();
+    for cell in &cells {
+        if let Err(status) = async { recovery_client(state, cell)?.accept_state(request.clone()).await }.await
+        {
+            // Only the operator can call this, so the cell's message may be shown.
+            failures.push(format!("cell {}: {}", cell.name, status.message()));
+        }
+    }
+    if failures.is_empty() { Ok(()) } else { Err(ApiError::Unavailable(failures.join("; "))) }
 }

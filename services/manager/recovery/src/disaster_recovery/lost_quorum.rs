@@ -18,6 +18,7 @@ use fleet_model::recovery::{
     ClusterWithoutQuorum, QuorumRecoveryFailure, QuorumRecoveryPlan, QuorumRecoveryResult, SurvivingReplica,
 };
 use fleet_model::replication::ClusterReplicas;
+use fleet_model::stops::Stop;
 use fleet_rpc::{
     BackupPoint, ForceNewGroupRequest, InspectReplicaRequest, InspectReplicaResponse,
     ListRestorePointsRequest,
@@ -26,6 +27,7 @@ use futures::future::{BoxFuture, join_all};
 use futures::stream::{self, StreamExt, TryStreamExt};
 use manager_db::{CellRow, DbError, ReplicaPlacement};
 use manager_lifecycle::LifecycleState;
+use manager_lifecycle::observe::ReplicaOutage;
 use manager_lifecycle::replication::maintenance;
 use tokio::time::Instant;
 use tonic::{Code, Status};
@@ -39,13 +41,13 @@ const MAX_CONCURRENT_INSPECTIONS: usize = 32;
 const BACKUP_LOOKUP_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The fleet's cells, and those among them that are marked as lost and are unreachable.
-struct FleetCells {
+pub(super) struct FleetCells {
     all: Vec<CellRow>,
     lost: Vec<CellId>,
 }
 
 impl FleetCells {
-    async fn read(state: &LifecycleState) -> Result<FleetCells, DbError> {
+    pub(super) async fn read(state: &LifecycleState) -> Result<FleetCells, DbError> {
         let all = state.db.cells().await?;
         Ok(FleetCells { lost: maintenance::stopped_lost_cells(state, &all).await, all })
     }
@@ -58,9 +60,9 @@ impl FleetCells {
 }
 
 /// A remaining replica, as its cell has described it.
-struct InspectedReplica<'a> {
-    cell: &'a CellRow,
-    report: InspectReplicaResponse,
+pub(super) struct InspectedReplica<'a> {
+    pub(super) cell: &'a CellRow,
+    pub(super) report: InspectReplicaResponse,
 }
 
 impl InspectedReplica<'_> {
@@ -75,8 +77,8 @@ impl InspectedReplica<'_> {
 }
 
 /// The reason why a cluster was not recovered.
-enum RecoverError {
-    /// No cell has changed anything.
+pub(super) enum RecoverError {
+    /// No replica has changed.
     Refused(String),
     /// The survivor may have forced a new group, or may still do so.
     Uncertain(String),
@@ -100,6 +102,50 @@ fn has_lost_majority(replicas: &ClusterReplicas, lost: &[CellId]) -> bool {
 fn most_advanced(replicas: Vec<InspectedReplica<'_>>) -> Option<InspectedReplica<'_>> {
     let with_data = replicas.into_iter().filter(|replica| replica.report.has_data);
     with_data.max_by_key(|replica| (replica.report.last_term, replica.report.last_index, replica.cell.id))
+}
+
+/// Returns the clusters that can be rebuilt ([`Stop::ReplicasLost`]) or recovered from a survivor ([`Stop::QuorumLost`]),
+/// without the deleted ones. It calls no cell, and reads only the clusters of cells that are lost or report an outage.
+pub fn find_stops<'a>(
+    state: &'a LifecycleState,
+    all: &'a [CellRow],
+) -> BoxFuture<'a, Result<BTreeMap<ClusterId, Stop>, DbError>> {
+    Box::pin(async move {
+        let observed = &state.observed;
+        let mut lost = maintenance::lost_cells(state, all);
+        lost.retain(|cell| observed.is_down(*cell));
+        let cells = FleetCells { all: all.to_vec(), lost };
+
+        let mut stops = BTreeMap::new();
+        for cell in all {
+            let has_outage = observed.is_reachable(cell.id) && observed.has_outage(cell.id);
+            if has_outage || cells.lost.contains(&cell.id) {
+                let not_deleted = state.db.replica_sets_with(cell.id).await?;
+                for placement in state.db.placements_on(cell.id).await? {
+                    if not_deleted.contains_key(&placement.cluster) {
+                        stops
+                            .extend(stop_of(state, &cells, &placement).map(|stop| (placement.cluster, stop)));
+                    }
+                }
+            }
+        }
+        Ok(stops)
+    })
+}
+
+fn stop_of(state: &LifecycleState, cells: &FleetCells, placement: &ReplicaPlacement) -> Option<Stop> {
+    let remaining = cells.remaining(&placement.replicas);
+    let outage = |cell: &CellRow| state.observed.outage(placement.cluster, cell.id);
+    if remaining
+        .iter()
+        .any(|cell| !state.observed.can_write(cell.id) || outage(cell) == Some(ReplicaOutage::NoKey))
+    {
+        return None;
+    }
+    if remaining.iter().all(|cell| outage(cell) == Some(ReplicaOutage::Damaged)) {
+        return Some(Stop::ReplicasLost);
+    }
+    has_lost_majority(&placement.replicas, &cells.lost).then_some(Stop::QuorumLost)
 }
 
 /// Lists the clusters that have lost their majority, and how each would be recovered. It changes and wakes nothing.
@@ -179,17 +225,33 @@ async fn last_backup_point(state: &LifecycleState, cell: &CellRow, id: ClusterId
 
 /// Asks every cell that is not lost about its replica. One that cannot tell may have the newest writes, so it prevents
 /// the recovery. The error is a message for the operator.
-async fn find_survivor<'a>(
+pub(super) async fn inspect<'a>(
     state: &LifecycleState,
     cells: &'a FleetCells,
     placement: &ReplicaPlacement,
-) -> Result<InspectedReplica<'a>, String> {
+) -> Result<Vec<InspectedReplica<'a>>, String> {
     let mut replicas = Vec::new();
     for cell in cells.remaining(&placement.replicas) {
         let request = InspectReplicaRequest { cluster_id: placement.cluster.to_string() };
         let response = async { recovery_client(state, cell)?.inspect_replica(request).await }.await;
         let report = response.map_err(|status| describe_status(cell, &status))?.into_inner();
         replicas.push(InspectedReplica { cell, report });
+    }
+    Ok(replicas)
+}
+
+async fn find_survivor<'a>(
+    state: &LifecycleState,
+    cells: &'a FleetCells,
+    placement: &ReplicaPlacement,
+) -> Result<InspectedReplica<'a>, String> {
+    let replicas = inspect(state, cells, placement).await?;
+    // The longest log would end the tie, and no copy of the other state would be kept.
+    if replicas.iter().filter(|replica| replica.report.is_tied).count() > 1 {
+        return Err(
+            "its remaining replicas differ; choose one with `roadstead fleet cluster choose-replica`"
+                .to_owned(),
+        );
     }
 
     most_advanced(replicas).ok_or_else(|| {
@@ -198,7 +260,7 @@ async fn find_survivor<'a>(
     })
 }
 
-fn describe_status(cell: &CellRow, status: &Status) -> String {
+pub(super) fn describe_status(cell: &CellRow, status: &Status) -> String {
     format!("cell {}: {}", cell.name, status.message())
 }
 
@@ -209,8 +271,14 @@ pub fn recover<'a>(
 ) -> BoxFuture<'a, Result<QuorumRecoveryResult, DbError>> {
     Box::pin(async move {
         let cells = FleetCells::read(state).await?;
-        let attempts: Vec<_> =
-            survivors.iter().map(|expected| recover_with_lock(state, &cells, expected)).collect();
+        let mut attempts = Vec::new();
+        for expected in survivors {
+            attempts.push(with_lock(
+                state,
+                expected.cluster,
+                Box::pin(recover_cluster(state, &cells, expected)),
+            ));
+        }
 
         let mut failures = Vec::new();
         for (expected, outcome) in survivors.iter().zip(join_all(attempts).await) {
@@ -222,13 +290,14 @@ pub fn recover<'a>(
     })
 }
 
-/// Holds a lock in the database, so that two requests cannot force new groups on two survivors of one cluster.
-async fn recover_with_lock(
+/// Runs `recovery` under a lock in the database, so that two requests cannot force new groups on two replicas of one
+/// cluster.
+pub(super) async fn with_lock(
     state: &LifecycleState,
-    cells: &FleetCells,
-    expected: &SurvivingReplica,
+    cluster: ClusterId,
+    recovery: BoxFuture<'_, Result<(), RecoverError>>,
 ) -> Result<(), RecoverError> {
-    let lock = format!("quorum-recovery/{}", expected.cluster);
+    let lock = format!("quorum-recovery/{cluster}");
     let holder = OperationId::generate().to_string();
     let is_locked = state.db.try_lock_resource(&lock, &holder, state.now()).await;
     if !is_locked.map_err(|error| RecoverError::Refused(error.to_string()))? {
@@ -238,7 +307,7 @@ async fn recover_with_lock(
 
     // While a request to the survivor may still take effect, the lock is left to expire. So is one that cannot be
     // released.
-    let outcome = recover_cluster(state, cells, expected).await;
+    let outcome = recovery.await;
     if !matches!(outcome, Err(RecoverError::Uncertain(_))) {
         let _ = state.db.unlock_resource(&lock, &holder).await;
     }
@@ -271,14 +340,26 @@ async fn recover_cluster(
         epoch: placement.epoch,
         generation: placement.generation,
         revision: expected.revision,
+        ends_tie: false,
     };
-    let response = async { recovery_client(state, survivor.cell)?.force_new_group(request).await }.await;
+    continue_from(state, cells, id, survivor.cell, request).await
+}
+
+/// Forces a new group on `cell`, records it, and publishes the notices for the other replicas.
+pub(super) async fn continue_from(
+    state: &LifecycleState,
+    cells: &FleetCells,
+    id: ClusterId,
+    cell: &CellRow,
+    request: ForceNewGroupRequest,
+) -> Result<(), RecoverError> {
+    let response = async { recovery_client(state, cell)?.force_new_group(request).await }.await;
     let response = response.map_err(|status| match status.code() {
-        Code::FailedPrecondition => RecoverError::Refused(describe_status(survivor.cell, &status)),
-        _ => RecoverError::Uncertain(describe_status(survivor.cell, &status)),
+        Code::FailedPrecondition => RecoverError::Refused(describe_status(cell, &status)),
+        _ => RecoverError::Uncertain(describe_status(cell, &status)),
     })?;
 
-    match maintenance::record_recovery(state, id, survivor.cell.id, response.into_inner().epoch).await {
+    match maintenance::record_recovery(state, id, cell.id, response.into_inner().epoch).await {
         Ok(true) => {
             histories::publish_now(state, &cells.all, id).await;
             Ok(())

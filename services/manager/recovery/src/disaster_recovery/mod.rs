@@ -2,7 +2,7 @@
 //!
 //! [`backups`] writes the hourly dump. [`restore`] fills an empty database from a dump and the journal.
 //! [`lost_quorum`] continues clusters from a surviving replica, and [`lost_clusters`] restores those that have none.
-//! [`histories`] stops the replicas that either has replaced.
+//! [`ties`] continues a cluster from the replica that the operator chooses. [`histories`] stops the replaced replicas.
 //! `docs/internals/recovery.md` gives the reasons.
 
 pub mod backups;
@@ -10,6 +10,7 @@ pub mod histories;
 pub mod lost_clusters;
 pub mod lost_quorum;
 pub mod restore;
+pub mod ties;
 
 use std::sync::Arc;
 

@@ -19,7 +19,8 @@ use std::time::Duration;
 use base_ids::Slug;
 use base_mtls::TlsIdentity;
 use fleet_model::fleet::{FleetMember, FleetRole};
-use fleet_model::safeguards::{Safeguard, SafeguardFinding, SafeguardMode};
+use fleet_model::safeguards::{FindingRemedy, Safeguard, SafeguardFinding, SafeguardMode};
+use fleet_model::stops::Stop;
 use fleet_rpc::enrollment_client::EnrollmentClient;
 use fleet_rpc::recovery_client::RecoveryClient;
 use fleet_rpc::{CheckClaimRequest, CheckClaimResponse, FollowedOwner, GetStartRequest};
@@ -72,10 +73,9 @@ impl OwnershipState {
             safeguard: Safeguard::FleetOwner,
             member: None,
             cluster: None,
-            remedy: Default::default(),
+            remedy: FindingRemedy::new(Stop::DatabaseCopy, &[]),
             message: format!(
-                "two copies of the managers' database exist: {evidence}; stop all managers, and run `roadstead fleet \
-                 take-over` with the database that you keep"
+                "two copies of the managers' database exist: {evidence}; stop all managers before you choose one"
             ),
         };
         self.conflicts.lock().values().map(to_finding).collect()
