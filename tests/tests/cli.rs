@@ -272,7 +272,7 @@ fn interrupted_prompt_restores_echo(fleet: &TestFleet) -> Result<()> {
 }
 
 /// Commands that a script may run only with `--yes`.
-const DELETIONS: [&str; 21] = [
+const DELETIONS: [&str; 23] = [
     "account session delete a",
     "account totp disable 123456",
     "audit sink delete --cluster shop --org acme",
@@ -282,6 +282,8 @@ const DELETIONS: [&str; 21] = [
     "fleet addon delete a",
     "fleet choose-disk cell cell-1 a",
     "fleet cluster accept-state shop --org acme",
+    "fleet cluster choose-replica shop --org acme --cell cell-1",
+    "fleet cluster dismiss-copy shop --org acme",
     "fleet cluster rebuild shop --org acme",
     "fleet finalize",
     "fleet operator delete ann@example.com",

@@ -9,6 +9,8 @@ mod table;
 use std::io::{self, Write};
 
 use anyhow::Result;
+use fleet_model::safeguards::FindingRemedy;
+use fleet_model::stops::Stop;
 use jiff::Timestamp;
 use serde::Serialize;
 use unicode_width::UnicodeWidthStr;
@@ -39,6 +41,11 @@ pub fn print_raw(text: &str) -> Result<(), OutputError> {
 /// Prints a line to standard error, ignoring write errors.
 pub fn print_stderr(line: &str) {
     let _ = writeln!(io::stderr(), "{}", sanitize_lines(line));
+}
+
+/// Prints to standard error what the command that ends `stop` keeps and loses.
+pub fn print_stop_preview(stop: Stop) {
+    print_stderr(&FindingRemedy::new(stop, &[]).preview().join("\n"));
 }
 
 fn write_to(out: &mut impl Write, text: &str) -> Result<(), OutputError> {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use base_ids::Slug;
 use fleet_model::recovery::{
-    ManagerBackup, QuorumRecoveryPlan, QuorumRecoveryResult, RecoverQuorum, RecoveryStatus,
+    ChooseReplica, ManagerBackup, QuorumRecoveryPlan, QuorumRecoveryResult, RecoverQuorum, RecoveryStatus,
 };
 use fleet_model::{Cluster, ClusterRef};
 
@@ -37,9 +37,24 @@ impl ManagerClient {
         self.post("/api/v1/fleet/quorum-recovery", Some(request)).await
     }
 
-    /// Continues a cluster from the state of its replicas, although its backup or a set-aside replica has another.
+    /// Continues a cluster from the state of its replicas, although its backup has another.
     pub async fn accept_cluster_state(&self, org: &Slug, cluster: impl Into<ClusterRef>) -> Result<Cluster> {
         self.post(&format!("{}/accept-state", cluster_path(org, cluster)), None::<&()>).await
+    }
+
+    /// Lets the cells erase a cluster's set-aside copies once it has left them. A deleted cluster is found by its ID.
+    pub async fn dismiss_cluster_copy(&self, org: &Slug, cluster: impl Into<ClusterRef>) -> Result<Cluster> {
+        self.post(&format!("{}/dismiss-copy", cluster_path(org, cluster)), None::<&()>).await
+    }
+
+    /// Continues a cluster from one of its replicas, when they differ and no state has a majority.
+    pub async fn choose_cluster_replica(
+        &self,
+        org: &Slug,
+        cluster: impl Into<ClusterRef>,
+        request: &ChooseReplica,
+    ) -> Result<Cluster> {
+        self.post(&format!("{}/choose-replica", cluster_path(org, cluster)), Some(request)).await
     }
 
     /// Starts restoring a cluster whose replicas are all damaged or lost. It keeps its ID, name and CA.

@@ -84,6 +84,10 @@ struct FakeState {
     drain_response: Mutex<Option<fleet_rpc::DrainClusterResponse>>,
     /// The response to `InspectReplica`, for any cluster.
     inspection: Mutex<fleet_rpc::InspectReplicaResponse>,
+    /// The calls that [`FakeCell::take_recovery_calls`] has not returned yet.
+    recovery_calls: Mutex<Vec<String>>,
+    /// The JSON of the response to `GetStats`.
+    stats_json: Mutex<String>,
     disk_stalled: AtomicBool,
     cut_off_manager: Mutex<Option<FleetMemberId>>,
     links: Mutex<Vec<fleet_rpc::PeerLinkReport>>,
@@ -121,6 +125,8 @@ impl FakeCell {
             accepts_moves: AtomicBool::new(false),
             drain_response: Mutex::default(),
             inspection: Mutex::default(),
+            recovery_calls: Mutex::default(),
+            stats_json: Mutex::default(),
             disk_stalled: AtomicBool::new(false),
             cut_off_manager: Mutex::default(),
             links: Mutex::default(),
@@ -239,6 +245,21 @@ impl FakeCell {
         let _ = self.state.health_changes.send(replica.health.clone());
     }
 
+    /// Tells the connected managers that a replica is damaged.
+    pub fn set_damaged(&self, cluster: ClusterId) {
+        let mut replicas = self.state.replicas.lock();
+        let replica = replicas.entry(cluster.to_string()).or_default();
+        replica.health.cluster_id = empty_health(cluster).cluster_id;
+        replica.health.set_condition(fleet_rpc::replica_health::Condition::Damaged);
+        // Fails only if no manager is connected.
+        let _ = self.state.health_changes.send(replica.health.clone());
+    }
+
+    /// Sets the JSON document that `GetStats` returns.
+    pub fn set_stats(&self, json: String) {
+        *self.state.stats_json.lock() = json;
+    }
+
     /// Tells the connected managers which parts of a cluster fail.
     pub fn set_problems(&self, cluster: ClusterId, problems: fleet_rpc::TenantProblems) {
         let mut replicas = self.state.replicas.lock();
@@ -292,7 +313,20 @@ impl FakeCell {
             last_index,
             revision: last_index,
             recovered_epoch: 0,
+            is_tied: false,
         };
+    }
+
+    /// Reports for every replica whether it is in a tie, and the epoch that it has started with a forced new group.
+    pub fn set_tie(&self, is_tied: bool, recovered_epoch: u32) {
+        let mut inspection = self.state.inspection.lock();
+        inspection.is_tied = is_tied;
+        inspection.recovered_epoch = recovered_epoch;
+    }
+
+    /// Returns the calls of `AcceptState`, `KeepCopy` and `ForceNewGroup` with their flags, and forgets them.
+    pub fn take_recovery_calls(&self) -> Vec<String> {
+        std::mem::take(&mut *self.state.recovery_calls.lock())
     }
 
     /// Returns the epoch that the last `ForceNewGroup` has started, or 0.
@@ -468,8 +502,25 @@ async fn handle(state: Arc<FakeState>, request: http::Request<Body>) -> Result<h
             unary(request, |_: fleet_rpc::InspectReplicaRequest| std::future::ready(*cell.inspection.lock()))
                 .await
         }
+        "GetStats" if !cell.stats_json.lock().is_empty() => {
+            let response = || fleet_rpc::GetStatsResponse { json: cell.stats_json.lock().clone() };
+            unary(request, |_: fleet_rpc::GetStatsRequest| std::future::ready(response())).await
+        }
+        "AcceptState" => {
+            let accept = |call: fleet_rpc::AcceptStateRequest| {
+                cell.recovery_calls.lock().push(format!("AcceptState has_left={}", call.has_left));
+                std::future::ready(())
+            };
+            unary(request, accept).await
+        }
+        "KeepCopy" if cell.inspection.lock().is_tied => {
+            cell.recovery_calls.lock().push("KeepCopy".to_owned());
+            unary(request, |(): ()| std::future::ready(())).await
+        }
+        "KeepCopy" => Status::failed_precondition("the replica is in no tie").into_http(),
         "ForceNewGroup" => {
             let force = |call: fleet_rpc::ForceNewGroupRequest| {
+                cell.recovery_calls.lock().push(format!("ForceNewGroup ends_tie={}", call.ends_tie));
                 cell.inspection.lock().recovered_epoch = call.epoch + 1;
                 std::future::ready(fleet_rpc::ForceNewGroupResponse { epoch: call.epoch + 1 })
             };

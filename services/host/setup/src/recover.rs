@@ -6,8 +6,9 @@ use std::path::{Path, PathBuf, absolute};
 use anyhow::{Result, ensure};
 use base_files::write_private;
 use client_cli::args::RecoverArgs;
-use client_cli::output::{print_line, print_stderr};
+use client_cli::output::{print_line, print_stderr, print_stop_preview};
 use fleet_model::fleet::FleetRole;
+use fleet_model::stops::Stop;
 use futures::future::LocalBoxFuture;
 use host_config::ManagerFile;
 use host_installer::SystemdService;
@@ -27,6 +28,7 @@ pub fn take_over(config: PathBuf) -> LocalBoxFuture<'static, Result<()>> {
         let config = file.to_read_only_config()?;
         host_installer::prepare_data_dir(FleetRole::Manager, file.layout().root())?;
 
+        print_stop_preview(Stop::DatabaseCopy);
         print_wait();
         let outcome = manager_server::take_over(&config, OBJECTION_WAIT, jiff::Timestamp::now()).await;
         host_installer::give_to_directory_owner(file.layout().root())?;

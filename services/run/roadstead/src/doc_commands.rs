@@ -8,6 +8,8 @@ use std::path::{Path, PathBuf};
 
 use clap::CommandFactory;
 use clap::error::ErrorKind;
+use fleet_model::safeguards::FindingRemedy;
+use fleet_model::stops::Stop;
 
 use crate::cli::Cli;
 
@@ -119,6 +121,40 @@ fn commands_in_the_documentation_parse() {
     }
     assert!(count > 400, "the search found only {count} commands");
     assert!(failures.is_empty(), "{}", failures.join("\n"));
+}
+
+#[test]
+fn each_stop_has_a_command_that_parses_and_is_on_one_short_page() {
+    let page = include_str!("../../../../docs/operations/stops.md");
+    let words = page.split_whitespace().count();
+    assert!(words <= 1500, "the page has {words} words");
+
+    let values = [
+        ("CELL", "cell-1"),
+        ("CLUSTER", "shop"),
+        ("DISK", "88b1"),
+        ("FILE", "manager.yaml"),
+        ("MEMBER", "cell-1"),
+        ("ORG", "acme"),
+        ("ROLE", "cell"),
+    ];
+    for stop in Stop::ALL {
+        let line = FindingRemedy::new(stop, &values).command.unwrap();
+        assert_eq!(line, line.to_lowercase(), "an argument has no value");
+        Cli::command()
+            .try_get_matches_from(line.split(' '))
+            .unwrap_or_else(|error| panic!("{line}: {error}"));
+
+        let remedy = stop.remedy().unwrap();
+        let name: Vec<&str> =
+            remedy.command.split(' ').take_while(|word| word.starts_with(char::is_lowercase)).collect();
+        let name = format!("`{}`", name.join(" "));
+        let alert = format!("`Roadstead{}`", remedy.alert);
+        assert!(
+            page.lines().any(|row| row.contains(&alert) && row.contains(&name)),
+            "no row has {alert} and {name}"
+        );
+    }
 }
 
 #[test]

@@ -165,15 +165,39 @@ pub enum FleetClusterCommand {
         #[command(flatten)]
         target: ClusterOperand<Destroys>,
     },
-    /// Continue from the replicas' state, although the backup or a set-aside replica has another
+    /// Continue from the replicas' state, although the backup has another
     ///
     /// The cluster skips the revisions that only its backup has, and its clients list again. Those revisions stay
-    /// restorable until they expire. Set-aside files are no longer reported, and are erased once the cluster has left
-    /// their cell.
+    /// restorable until they expire.
     #[command(after_help = examples(&["roadstead fleet cluster accept-state prod --org acme"]))]
     AcceptState {
         #[command(flatten)]
         target: ClusterOperand<Destroys>,
+        #[command(flatten)]
+        yes_arg: super::YesArg,
+    },
+    /// Dismiss the copies of replicas that differed from the others, after you have exported them
+    ///
+    /// Each copy is erased once the cluster has left its cell. The replicas do not change. Name a deleted cluster by its
+    /// ID.
+    #[command(after_help = examples(&["roadstead fleet cluster dismiss-copy prod --org acme"]))]
+    DismissCopy {
+        #[command(flatten)]
+        target: ClusterOperand<Destroys>,
+        #[command(flatten)]
+        yes_arg: super::YesArg,
+    },
+    /// Continue from one replica, when the replicas differ and no state has a majority
+    ///
+    /// Each of the cluster's cells must respond, unless `roadstead cell replace` has marked it as lost. The other cells
+    /// keep a copy of their replicas until you dismiss it.
+    #[command(after_help = examples(&["roadstead fleet cluster choose-replica prod --org acme --cell cell-1"]))]
+    ChooseReplica {
+        #[command(flatten)]
+        target: ClusterOperand<Destroys>,
+        /// Cell whose replica continues the cluster, from `roadstead fleet status`
+        #[arg(long, value_name = "CELL")]
+        cell: Slug,
         #[command(flatten)]
         yes_arg: super::YesArg,
     },

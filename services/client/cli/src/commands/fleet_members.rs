@@ -8,11 +8,14 @@ use base_ids::{FleetMemberId, Slug};
 use client_rest::ManagerClient;
 use fleet_model::enrollment::{CreateEnrollmentToken, EnrollmentTokenInfo, FleetCa, RotationPhase};
 use fleet_model::fleet::{FleetMember, FleetRole};
+use fleet_model::stops::Stop;
 
 use super::confirm::{confirm, counted};
 use super::connect;
 use crate::args::{ConfirmArgs, ConnectionArgs, EnrollmentTokenCommand, FleetMemberCommand, RotateCaArgs};
-use crate::output::{TableColumns, print_document, print_line, print_list, print_stderr, sanitize};
+use crate::output::{
+    TableColumns, print_document, print_line, print_list, print_stderr, print_stop_preview, sanitize,
+};
 
 /// The zone of a gateway or cloud provider whose token names none.
 const DEFAULT_ZONE: &str = "default";
@@ -87,6 +90,7 @@ pub(super) async fn run(connection: &ConnectionArgs, verb: FleetMemberCommand) -
         }
         FleetMemberCommand::ChooseDisk { role, name, disk, yes_arg } => {
             let id = member_id(&client, role, &name).await?;
+            print_stop_preview(Stop::DiskCopy);
             yes_arg.confirm(&format!("give up the other disks of {role} {name}"))?;
             client.choose_member_disk(id, &disk).await?;
             Ok(print_line(&format!("Chose disk {disk} for {role} {name}. Its other disks are refused."))?)

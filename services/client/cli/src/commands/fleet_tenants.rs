@@ -2,14 +2,16 @@
 
 use anyhow::Result;
 use client_rest::ManagerClient;
+use fleet_model::recovery;
 use fleet_model::replication::MoveReplica;
+use fleet_model::stops::Stop;
 use fleet_model::store::UpdateStorage;
 use serde_json::json;
 
 use super::confirm::{confirm, counted, print_impact};
 use super::{FleetSession, retained_volumes, search, shards, wait};
 use crate::args::{FleetClusterCommand, FleetOrgCommand, OutputFormat};
-use crate::output::{format_bytes, print_result, print_stderr, print_text, sanitize};
+use crate::output::{format_bytes, print_result, print_stderr, print_stop_preview, print_text, sanitize};
 
 pub(super) async fn org(client: &ManagerClient, command: FleetOrgCommand) -> Result<()> {
     match command {
@@ -61,6 +63,7 @@ pub(super) async fn org(client: &ManagerClient, command: FleetOrgCommand) -> Res
             shards::move_organization(client, &name, shard, &wait).await
         }
         FleetOrgCommand::Release { name } => {
+            print_stop_preview(Stop::OrganizationQuarantined);
             client.release_organization(&name).await?;
             print_text(&format!("The deleted clusters of organization {name} are released from quarantine."))
         }
@@ -83,13 +86,17 @@ pub(super) async fn org(client: &ManagerClient, command: FleetOrgCommand) -> Res
 }
 
 pub(super) async fn cluster(fleet: &FleetSession, command: FleetClusterCommand) -> Result<()> {
-    use FleetClusterCommand::{AcceptState, Move, Placement, Rebuild, Release, RotateKey, SetQuota};
+    use FleetClusterCommand::{
+        AcceptState, ChooseReplica, DismissCopy, Move, Placement, Rebuild, Release, RotateKey, SetQuota,
+    };
     let (Placement { target, .. }
     | Move { target, .. }
     | Release { target, .. }
     | SetQuota { target, .. }
     | RotateKey { target }
     | AcceptState { target, .. }
+    | DismissCopy { target, .. }
+    | ChooseReplica { target, .. }
     | Rebuild { target, .. }) = &command;
     let target = fleet.cluster(target).await?;
     let org = &target.org;
@@ -107,6 +114,7 @@ pub(super) async fn cluster(fleet: &FleetSession, command: FleetClusterCommand) 
             wait::report(client, operation, &wait, OutputFormat::Table, &done).await
         }
         Release { output_args, .. } => {
+            print_stop_preview(Stop::Quarantined);
             let released = client.release_cluster(org, cluster).await?;
             print_result(
                 output_args.output,
@@ -131,14 +139,31 @@ pub(super) async fn cluster(fleet: &FleetSession, command: FleetClusterCommand) 
             print_text(&format!("Every replica of cluster {target} has a new data key."))
         }
         AcceptState { yes_arg, .. } => {
-            yes_arg.confirm(&format!("give up every state of cluster {target} but that of its replicas"))?;
+            print_stop_preview(Stop::BackupConflict);
+            yes_arg.confirm(&format!("continue cluster {target} from its replicas"))?;
             client.accept_cluster_state(org, cluster).await?;
             print_text(&format!("Cluster {target} continues from the state of its replicas."))
         }
+        DismissCopy { yes_arg, .. } => {
+            print_stop_preview(Stop::ReplicaSetAside);
+            yes_arg.confirm(&format!("dismiss the set-aside copies of cluster {target}"))?;
+            client.dismiss_cluster_copy(org, cluster).await?;
+            print_text(&format!("The set-aside copies of cluster {target} are dismissed."))
+        }
+        ChooseReplica { cell, yes_arg, .. } => {
+            print_stop_preview(Stop::ReplicasTied);
+            yes_arg.confirm(&format!("continue cluster {target} from its replica on {cell}"))?;
+            client
+                .choose_cluster_replica(org, cluster, &recovery::ChooseReplica { cell: cell.clone() })
+                .await?;
+            print_text(&format!(
+                "Cluster {target} continues from its replica on {cell}. `roadstead fleet status` lists the copies of \
+                 the others."
+            ))
+        }
         Rebuild { yes_arg, .. } => {
-            yes_arg.confirm(&format!(
-                "rebuild cluster {target}, and lose the writes that are not in its backup"
-            ))?;
+            print_stop_preview(Stop::ReplicasLost);
+            yes_arg.confirm(&format!("rebuild cluster {target} from its backup"))?;
             client.rebuild_cluster(org, cluster).await?;
             print_text(&format!(
                 "Restoring cluster {target} from its backup. To follow it, run `roadstead fleet recovery-status`."

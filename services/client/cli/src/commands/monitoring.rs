@@ -5,7 +5,6 @@ use std::path::Path;
 use anyhow::{Result, ensure};
 use client_support::LogSource;
 use fleet_model::fleet::{FleetMember, FleetRole};
-use fleet_model::isolation::QuarantinedCluster;
 use fleet_model::status::{CellStatus, FleetStatus};
 
 use super::connect;
@@ -168,21 +167,17 @@ fn print_status(output: OutputFormat, status: &FleetStatus) -> Result<()> {
     }
 
     print_list(output, &status.cells, &CELL_COLUMNS)?;
-    if !isolation.quarantined.is_empty() {
-        print_line("\nQuarantined clusters:")?;
-    }
-    for QuarantinedCluster { organization, name, quarantine, effective_isolation, .. } in
-        &isolation.quarantined
-    {
-        let place = if effective_isolation.is_dedicated() { "isolated" } else { "not isolated yet" };
-        let since = quarantine.since;
-        let reason = quarantine.reason();
-        print_line(&sanitize(&format!("  {name} of {organization}, since {since:.0}, {place}: {reason}")))?;
-    }
 
     print_line(if status.problems.is_empty() { "\nThe fleet is healthy." } else { "\nProblems:" })?;
     for problem in &status.problems {
         print_line(&sanitize(&format!("  {} ({})", problem.message, problem.alert)))?;
+        if let Some(remedy) = &problem.remedy {
+            for line in
+                remedy.command.iter().map(|command| format!("Run:   {command}")).chain(remedy.preview())
+            {
+                print_line(&sanitize(&format!("    {line}")))?;
+            }
+        }
     }
     Ok(())
 }

@@ -5,10 +5,11 @@
 use anyhow::{Result, ensure};
 use client_rest::ManagerClient;
 use fleet_model::recovery::{ClusterWithoutQuorum, RecoverQuorum, SurvivingReplica};
+use fleet_model::stops::Stop;
 
 use super::confirm::{confirm, counted, join_names};
 use crate::args::{ConfirmArgs, OutputFormat};
-use crate::output::{TableColumns, print_line, print_list, print_stderr, sanitize};
+use crate::output::{TableColumns, print_line, print_list, print_stderr, print_stop_preview, sanitize};
 
 const COLUMNS: TableColumns<ClusterWithoutQuorum> = TableColumns {
     names: &["ORGANIZATION", "CLUSTER", "LOST", "SURVIVOR", "REVISION", "WHAT MAY BE LOST"],
@@ -26,9 +27,8 @@ const COLUMNS: TableColumns<ClusterWithoutQuorum> = TableColumns {
     },
 };
 
-const CONSEQUENCES: &str = "Each cluster continues from its survivor and gets new replicas. Writes that only the lost \
-    cells have are lost for good. Keep those cells off: until a manager has deleted their old replicas, these may \
-    accept writes, which are lost too.";
+const LOST_CELLS_WARNING: &str = "Keep those cells off: until a manager has deleted their old replicas, these may \
+    accept writes, which are lost.";
 
 pub(super) async fn run(client: &ManagerClient, confirm_args: &ConfirmArgs) -> Result<()> {
     let plan = client.preview_quorum_recovery().await?;
@@ -40,6 +40,7 @@ pub(super) async fn run(client: &ManagerClient, confirm_args: &ConfirmArgs) -> R
     }
 
     print_line(&format!("lost cells: {}", join_names(&plan.lost_cells)))?;
+    print_line(LOST_CELLS_WARNING)?;
     // The operator must read all of this before agreeing.
     print_list(OutputFormat::Wide, &plan.clusters, &COLUMNS)?;
     if plan.unlisted > 0 {
@@ -52,7 +53,7 @@ pub(super) async fn run(client: &ManagerClient, confirm_args: &ConfirmArgs) -> R
     let survivors: Vec<SurvivingReplica> =
         plan.clusters.iter().filter_map(|cluster| cluster.survivor.clone()).collect();
     if !survivors.is_empty() {
-        print_line(CONSEQUENCES)?;
+        print_stop_preview(Stop::QuorumLost);
         confirm(confirm_args, &format!("recover {}", counted(survivors.len(), "cluster")))?;
     }
     if confirm_args.dry_run {

@@ -4,12 +4,13 @@ use anyhow::Result;
 use client_rest::ManagerClient;
 use fleet_model::clock::ConfirmClock;
 use fleet_model::safeguards::{Safeguard, SafeguardMode, SafeguardStatus};
+use fleet_model::stops::Stop;
 use jiff::Timestamp;
 use serde_json::json;
 
 use crate::args::OutputFormat;
 use crate::args::safeguards::{BrakeCommand, DataSafetyCommand, ModeChoice, SafeguardCommand};
-use crate::output::{TableColumns, print_line, print_list, sanitize};
+use crate::output::{TableColumns, print_line, print_list, print_stop_preview, sanitize};
 
 const COLUMNS: TableColumns<SafeguardStatus> = TableColumns {
     names: &["NAME", "MODE", "ALERT"],
@@ -26,10 +27,12 @@ pub(super) async fn run(client: &ManagerClient, command: DataSafetyCommand) -> R
             format!("{brake}; cells follow within ten seconds")
         }
         DataSafetyCommand::Brake(BrakeCommand::Release) => {
+            print_stop_preview(Stop::Brake);
             client.release_brake().await?;
             "the brake is released".to_owned()
         }
         DataSafetyCommand::ConfirmClock => {
+            print_stop_preview(Stop::ClockJump);
             let confirmed = client.confirm_clock(&ConfirmClock { now: Timestamp::now() }).await?;
             format!("the fleet's time is {:.0}", confirmed.now)
         }

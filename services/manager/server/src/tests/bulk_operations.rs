@@ -10,38 +10,39 @@ use base_poll::Wait;
 use dev_fake_cell::{FakeCell, FakeResponse};
 use fleet_model::fleet::FleetRole;
 use manager_core::authority;
-use manager_db::{CellRegistration, DatabaseUrl, sql};
+use manager_db::{CellRegistration, sql};
 use manager_lifecycle::feed_reader;
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
 use tonic::Code;
 
+use super::recovery::Site;
 use super::scaling::WAIT;
 use super::{Harness, TestCredentials};
 
 const RECOVERY: &str = "/api/v1/fleet/quorum-recovery";
 
-struct FakeFleet {
-    harness: Harness,
-    operator: TestCredentials,
-    organization: OrgId,
+pub(super) struct FakeFleet {
+    pub(super) harness: Harness,
+    pub(super) operator: TestCredentials,
+    pub(super) organization: OrgId,
     ca: Ca,
     tasks: TaskGroup,
-    _directory: tempfile::TempDir,
+    _site: Site,
 }
 
 impl FakeFleet {
-    async fn start() -> FakeFleet {
+    pub(super) async fn start() -> FakeFleet {
         base_net::tls::install_crypto_provider();
-        let directory = tempfile::tempdir().unwrap();
-        let config = Harness::config(DatabaseUrl::Sqlite(directory.path().join("manager.db")));
+        let mut site = Site::new(None);
+        let config = site.config(None);
         let ca = Ca::generate("fleet").unwrap();
         authority::init_fleet(&config.database, &config.fleet_key, Some(&ca)).await.unwrap();
 
         let harness = Box::pin(Harness::start_with(config)).await;
         let operator = harness.operator_token().await;
         let organization = harness.organization("red").await.id;
-        FakeFleet { harness, operator, organization, ca, tasks: TaskGroup::new(), _directory: directory }
+        FakeFleet { harness, operator, organization, ca, tasks: TaskGroup::new(), _site: site }
     }
 
     /// The first letter of a cell's name is its zone.
@@ -62,7 +63,7 @@ impl FakeFleet {
         feed_reader::catch_up(state).await.unwrap();
     }
 
-    async fn add_cell(&self, name: &str) -> (CellId, FakeCell) {
+    pub(super) async fn add_cell(&self, name: &str) -> (CellId, FakeCell) {
         let id = CellId::generate();
         let member = FleetMemberId::from_uuid(*id.as_uuid());
         let identity = fleet_pki::test_identity(&self.ca, FleetRole::Cell, member).unwrap();
@@ -75,14 +76,14 @@ impl FakeFleet {
         (id, cell)
     }
 
-    async fn add_unreachable_cell(&self, name: &str) -> CellId {
+    pub(super) async fn add_unreachable_cell(&self, name: &str) -> CellId {
         let id = CellId::generate();
         self.register(id, name, SocketAddr::from(([127, 0, 0, 1], 1))).await;
         self.harness.manager.state.observed.lost(id).await;
         id
     }
 
-    async fn add_cluster(&self, name: &str, cells: &[CellId]) -> ClusterId {
+    pub(super) async fn add_cluster(&self, name: &str, cells: &[CellId]) -> ClusterId {
         let id = ClusterId::generate();
         let mut tx = self.harness.manager.state.db.begin().await.unwrap();
         let insert = sql("INSERT INTO clusters
@@ -99,11 +100,11 @@ impl FakeFleet {
         id
     }
 
-    async fn send(&self, method: &str, path: &str, body: Option<Value>) -> Value {
+    pub(super) async fn send(&self, method: &str, path: &str, body: Option<Value>) -> Value {
         self.harness.send(&self.operator, method, path, body).await.expect_status(200).body
     }
 
-    async fn set_cell_state(&self, name: &str, state: &str) {
+    pub(super) async fn set_cell_state(&self, name: &str, state: &str) {
         self.send("PATCH", &format!("/api/v1/cells/{name}"), Some(json!({"state": state}))).await;
     }
 
@@ -112,6 +113,14 @@ impl FakeFleet {
         let result = self.send("POST", RECOVERY, Some(json!({"survivors": [survivor]}))).await;
         result["failures"][0]["reason"].as_str().unwrap_or_default().to_owned()
     }
+}
+
+pub(super) fn links_down(cells: &[CellId]) -> Vec<fleet_rpc::PeerLinkReport> {
+    let down = |cell: &CellId| fleet_rpc::PeerLinkReport {
+        cell_id: cell.as_uuid().as_bytes().to_vec().into(),
+        ..Default::default()
+    };
+    cells.iter().map(down).collect()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -124,12 +133,8 @@ async fn quorum_is_recovered_only_from_the_previewed_survivor_of_lost_cells() {
     for name in ["a2", "b2", "c1", "c2"] {
         dead.push(fleet.add_unreachable_cell(name).await);
     }
-    let down = |cell: &CellId| fleet_rpc::PeerLinkReport {
-        cell_id: cell.as_uuid().as_bytes().to_vec().into(),
-        ..Default::default()
-    };
     for survivor in [&longer, &newer] {
-        survivor.set_links(dead.iter().map(down).collect());
+        survivor.set_links(links_down(&dead));
     }
 
     let five = fleet.add_cluster("five", &[longer_id, newer_id, dead[0], dead[1], dead[2]]).await;

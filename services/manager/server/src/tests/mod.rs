@@ -66,6 +66,7 @@ mod shares;
 mod sign_up;
 mod sso;
 mod staff;
+mod stops;
 mod upgrade;
 
 use std::net::SocketAddr;

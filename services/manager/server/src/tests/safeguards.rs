@@ -110,6 +110,7 @@ async fn the_operator_confirms_a_jump_or_only_has_it_reported() {
         clocks::vote(&fixture.harness.manager.state).await;
         assert!(fixture.is_purged().await);
         assert_eq!(fixture.problems().await.contains("has jumped 8 days ahead"), !is_confirmed);
+        assert_eq!(fixture.problems().await.contains("roadstead fleet confirm-clock"), !is_confirmed);
 
         let mode = fixture.harness.manager.state.settings().safeguard_mode(Safeguard::Clock);
         assert_eq!(mode, if is_confirmed { SafeguardMode::Enforced } else { SafeguardMode::ReportOnly });
@@ -171,6 +172,7 @@ async fn the_brake_pauses_every_purge(site: &mut Site) {
     fixture.send("POST", "fleet/brake", Some(json!({"reason": ""}))).await.expect_status(400);
     fixture.send("POST", "fleet/brake", Some(json!({"reason": "incident 7"}))).await.expect_status(200);
     assert!(fixture.problems().await.contains("incident 7"));
+    assert!(fixture.problems().await.contains("roadstead fleet brake release"));
     assert!(fixture.harness.metric("roadstead_fleet_brake_applied").await > 0.0);
     assert!(pruning_time(state).is_none());
 

@@ -38,6 +38,8 @@ const OTHERS: &[&str] = &[
     "cluster volume hand-over",
     "fleet choose-disk",
     "fleet cluster accept-state",
+    "fleet cluster choose-replica",
+    "fleet cluster dismiss-copy",
     "fleet migrate",
     "fleet move-backups",
     "fleet recover",
