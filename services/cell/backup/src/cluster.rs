@@ -9,7 +9,7 @@ use store_mvcc::Revision;
 use store_raft::RaftGroup;
 use tenant_apiserver::{ControlPlane, SharedAccess};
 
-use crate::{ClusterBackupState, DestinationId};
+use crate::{ClusterBackupState, DestinationId, HistoryConflict};
 
 /// A value that has its effect until it is dropped.
 pub type ClusterGuard<'a> = Box<dyn Send + 'a>;
@@ -28,6 +28,8 @@ pub trait OpenCluster: Send + Sync {
     fn volume_quota_gib(&self) -> Option<u32>;
     /// Returns true if the cluster is quarantined, so that its objects must not be interpreted.
     fn is_store_only(&self) -> bool;
+    /// Tells the cell that a flush has found another history in the backup.
+    fn record_conflict(&self, conflict: HistoryConflict);
     fn is_manually_hibernated(&self) -> bool;
     /// Returns the access that the cluster's access entries give `user`, with the times at which it began.
     fn shared_access(&self, user: &str) -> Vec<SharedAccess>;

@@ -7,9 +7,8 @@
 //! The leader records a pause in the key space. A later leader no longer has the old events, and would otherwise take
 //! the conflict for a gap.
 //!
-//! Not here: stopping a replica (`cell-server`), and signing notices (the manager).
+//! Not here: remembering a conflict and stopping its replica (`cell-server`), and signing notices (the manager).
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -57,12 +56,6 @@ pub enum HistoryConflict {
     Rewound(u64),
 }
 
-#[derive(Default)]
-pub(crate) struct HistoryState {
-    conflicts: HashMap<ClusterId, HistoryConflict>,
-    no_checks_until: Option<Instant>,
-}
-
 /// The key that pauses a group's backup. A later leader may no longer have the events to find the conflict itself.
 fn pause_key() -> StoreKey {
     StoreKey::new(HISTORY_COLLECTION, "conflict")
@@ -75,54 +68,31 @@ pub(crate) fn paused_at(space: &KeySpace) -> Option<Revision> {
 }
 
 impl BackupService {
-    /// Returns the conflicts that this process has found, and that are not resolved.
-    pub fn conflicts(&self) -> Vec<(ClusterId, HistoryConflict)> {
-        self.history.lock().conflicts.iter().map(|(id, conflict)| (*id, *conflict)).collect()
-    }
-
-    pub fn conflict(&self, id: ClusterId) -> Option<HistoryConflict> {
-        self.history.lock().conflicts.get(&id).copied()
-    }
-
-    pub fn set_conflict(&self, id: ClusterId, conflict: Option<HistoryConflict>) {
-        let Some(conflict) = conflict else {
-            self.history.lock().conflicts.remove(&id);
-            return;
-        };
-        // A replaced replica also fails its flushes, which says less.
-        if ![Some(conflict), Some(HistoryConflict::Replaced)].contains(&self.conflict(id)) {
-            self.history.lock().conflicts.insert(id, conflict);
-            tracing::error!(cluster = %id, ?conflict, "this replica does not have the cluster's latest history");
-        }
-    }
-
     /// Looks for a notice that `replica` was replaced. With the key space of a single replica, it also compares that with
-    /// the backup. The result is in [`BackupService::conflict`]. Returns false if the backup could not be read in time.
+    /// the backup.
+    ///
+    /// # Errors
+    /// Fails if the backup could not be read in time.
     pub fn check_replica(
         &self,
         replica: ReplicaGeneration,
         single: Option<Arc<KeySpace>>,
-    ) -> BoxFuture<'_, bool> {
+    ) -> BoxFuture<'_, Result<Option<HistoryConflict>, RestoreError>> {
         Box::pin(async move {
             let started = Instant::now();
-            if self.history.lock().no_checks_until.is_some_and(|until| started < until) {
-                return false;
+            if self.no_checks_until.lock().is_some_and(|until| started < until) {
+                return Err(RestoreError::TimedOut);
             }
-            match timeout(CHECK_TIMEOUT, self.find_conflict(replica, single)).await {
-                Ok(Ok(None)) => return true,
-                Ok(Ok(conflict)) => {
-                    self.set_conflict(replica.cluster, conflict);
-                    return true;
-                }
-                _ if started.elapsed() < SLOW_FAILURE => {}
-                _ => {
-                    tracing::warn!(
-                        "failed to read a backup in time; replicas open without being compared with theirs"
-                    );
-                    self.history.lock().no_checks_until = Some(Instant::now() + OUTAGE_PAUSE);
-                }
+
+            let found = timeout(CHECK_TIMEOUT, self.find_conflict(replica, single)).await;
+            let found = found.unwrap_or(Err(RestoreError::TimedOut));
+            if found.is_err() && started.elapsed() >= SLOW_FAILURE {
+                tracing::warn!(
+                    "failed to read a backup in time; replicas open without being compared with theirs"
+                );
+                *self.no_checks_until.lock() = Some(Instant::now() + OUTAGE_PAUSE);
             }
-            false
+            found
         })
     }
 
@@ -171,13 +141,13 @@ impl BackupService {
                 self.write(group, vec![WriteOp::Delete { key: pause_key(), expect: KeyPrecondition::Any }])
                     .await?;
             }
-            self.set_conflict(hosted.id(), Some(HistoryConflict::Rewound(last.0)));
+            hosted.record_conflict(HistoryConflict::Rewound(last.0));
             hosted.backup().backlog.confirm_rewind(last);
             return Ok(());
         }
 
         if group.progress().is_none() && !is_paused {
-            self.set_conflict(hosted.id(), Some(HistoryConflict::SingleReplicaBehind(last.0)));
+            hosted.record_conflict(HistoryConflict::SingleReplicaBehind(last.0));
         } else if is_leader(hosted) {
             if !is_paused {
                 let value =
@@ -191,13 +161,13 @@ impl BackupService {
                 };
                 self.write(group, vec![pause]).await?;
             }
-            self.set_conflict(hosted.id(), Some(HistoryConflict::GroupBehind(last.0)));
+            hosted.record_conflict(HistoryConflict::GroupBehind(last.0));
         }
         Err(BackupError::Diverged(last).into())
     }
 
     /// Makes `group` continue after the revisions of its backup, if the two conflict. The backup then continues as after a
-    /// recovery, and keeps its other history.
+    /// recovery, and keeps its other history. `behind` is the revision of [`HistoryConflict::SingleReplicaBehind`].
     ///
     /// # Errors
     /// Fails if the group cannot write. The call can be repeated.
@@ -205,13 +175,11 @@ impl BackupService {
         &'a self,
         id: ClusterId,
         group: &'a RaftGroup,
+        behind: Option<u64>,
     ) -> BoxFuture<'a, Result<(), RestoreError>> {
         Box::pin(async move {
             let current = group.read_index().await?;
-            let last = match self.conflict(id) {
-                Some(HistoryConflict::SingleReplicaBehind(last)) => Some(last),
-                _ => paused_at(group.space()).map(|last| last.0),
-            };
+            let last = behind.or_else(|| paused_at(group.space()).map(|last| last.0));
             let Some(last) = last else { return Ok(()) };
 
             // A forged manifest pauses the backup again, unless the operator has rolled it back.
@@ -242,7 +210,8 @@ impl BackupService {
         Box::pin(self.write(group, vec![WriteOp::skip_to(revision_of_time(self.clock.now()))]))
     }
 
-    /// Stores the managers' notice for a cell whose replica was replaced. Does nothing in a fleet without backups.
+    /// Stores the managers' notice for a cell whose replica was replaced. An empty one withdraws it. Does nothing in a
+    /// fleet without backups.
     pub fn publish_replacement(
         &self,
         id: ClusterId,

@@ -134,7 +134,8 @@ pub struct BackupServiceFields {
     next_prune_ms: Mutex<HashMap<ClusterId, i64>>,
     /// Clusters that were closed with changes that are not backed up, and the time of the oldest change.
     closed_behind: Mutex<HashMap<ClusterId, Instant>>,
-    history: Mutex<history::HistoryState>,
+    /// The end of the pause in [`BackupService::check_replica`] after an outage.
+    no_checks_until: Mutex<Option<Instant>>,
 }
 
 impl BackupService {
@@ -199,7 +200,7 @@ impl BackupService {
             verifications: Default::default(),
             next_prune_ms: Mutex::default(),
             closed_behind: Mutex::default(),
-            history: Mutex::default(),
+            no_checks_until: Mutex::default(),
         })))
     }
 }

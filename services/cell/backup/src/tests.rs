@@ -67,6 +67,7 @@ impl OpenCluster for TestCluster {
     fn is_store_only(&self) -> bool {
         false
     }
+    fn record_conflict(&self, _: HistoryConflict) {}
     fn volume_quota_gib(&self) -> Option<u32> {
         None
     }
@@ -481,4 +482,12 @@ fn a_manager_unwraps_the_keys_that_cells_have_wrapped_themselves() {
     let id = ClusterId::generate();
     let wrapped = former_secret.wrap(id, &[7; 32]).unwrap();
     assert_eq!(*fleet_key.unwrap(id, &wrapped).unwrap().key, [7; 32]);
+}
+
+#[tokio::test]
+async fn the_pause_key_of_release_0_2_pauses_the_backup() {
+    let (backups, cluster, _directory) = start();
+    cluster.write([put_op(&StoreKey::new("_history", "conflict"), vec![7, 1, 0, 0, 0, 0, 0, 0])]).await;
+    let flushed = backups.flush_once(&cluster).await;
+    assert_matches!(flushed, Err(RestoreError::Backup(BackupError::Diverged(Revision(263)))));
 }

@@ -26,7 +26,7 @@ use crate::containment::watchdog::Watchdog;
 use crate::dedicated::{self, Occupancy};
 use crate::error::CellError;
 use crate::lifecycle::backups::BackupReplicas;
-use crate::lifecycle::{divergence, hibernate, history, keys, repair, wake};
+use crate::lifecycle::{divergence, hibernate, history, holds, keys, repair, wake};
 use crate::limits::STOP_TIMEOUT;
 use crate::maintenance::rollout::RolloutCheck;
 use crate::maintenance::{leadership, metrics, serving, share_access, store};
@@ -139,7 +139,7 @@ impl Cell {
             activity: config.activity,
             wake_limits: WakeLimits::new(),
             damaged: Default::default(),
-            unreviewed_copies: parking_lot::Mutex::default(),
+            holds: Arc::default(),
             checked_histories: parking_lot::Mutex::default(),
             identity: link.identity.clone(),
             fleet_settings: link.settings.clone(),
@@ -151,8 +151,9 @@ impl Cell {
             cluster_locks: parking_lot::Mutex::default(),
             tasks: tasks.clone(),
         })));
-        // Both come before any cluster opens, because opening one may repeat its fault.
+        // These come before any cluster opens, because opening one may repeat its fault.
         shared.recover_faults().await;
+        holds::load(&shared).await;
         let watchdog = config.stall_timeout.map(|timeout| Watchdog::start(shared.clone(), timeout));
         let watchdog = watchdog.transpose().map_err(CellError::Watchdog)?.map(Arc::new);
         shared.remove_canary().await;
@@ -179,8 +180,7 @@ impl Cell {
             assignment.replicas.iter().for_each(|replica| shared.register_peer(replica));
             shared.resume_hibernation(assignment);
         }
-        divergence::resume(&shared).await;
-        history::resume(&shared);
+        divergence::apply_mode(&shared);
         shared.backups.follow_settings(tasks);
         // Start the gRPC server first: the replicas of a cluster need each other in order to open.
         server::serve(rpc, &link.identity, shared.clone(), tasks);

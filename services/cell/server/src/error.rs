@@ -69,7 +69,7 @@ pub enum ReplicaError {
     /// This cell has no readable copy, and no peer has admitted a new replica.
     #[error("the replica must be rebuilt from its peers: {0}")]
     NotAdmitted(String),
-    #[error("the replica has a set-aside copy; it is deleted after `roadstead fleet cluster accept-state`")]
+    #[error("the replica has a set-aside copy; it is deleted after `roadstead fleet cluster dismiss-copy`")]
     UnreviewedCopy,
     /// `transient` is true if a later attempt may succeed.
     #[error("failed to recover the cluster from its backup: {reason}")]

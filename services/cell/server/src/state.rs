@@ -13,9 +13,9 @@ use base_ids::{CellId, ClusterId};
 use base_net::eviction::EvictingPool;
 use base_net::tasks::TaskGroup;
 use base_opaque::{Opaque, deref_to_fields};
-use cell_backup::BackupService;
+use cell_backup::{BackupService, HistoryConflict};
 use fleet_model::fleet::FleetSettings;
-use fleet_model::safeguards::{Safeguard, SafeguardMode};
+use fleet_model::safeguards::EnforcedSafeguards;
 use fleet_model::shard::ShardName;
 use fleet_rpc::ClusterFault;
 use store_raft::{KeyProvider, RaftHost};
@@ -30,6 +30,7 @@ use crate::cluster::hosted::HostedCluster;
 use crate::cluster::usage::UsageGuard;
 use crate::config::ActivityConfig;
 use crate::dedicated::Occupancy;
+use crate::holds::{self, Allowed, Hold, Holds};
 use crate::limits::MAX_CONCURRENT_OPENS;
 use crate::peers::PeerNetwork;
 use crate::process::connections::ClientConnections;
@@ -90,8 +91,7 @@ pub(crate) struct CellFields {
     pub(crate) activity: ActivityConfig,
     pub(crate) wake_limits: WakeLimits,
     pub(crate) damaged: DamagedFrontends,
-    /// The number of each copy that `lifecycle::divergence` has set aside, until the operator has reviewed it.
-    pub(crate) unreviewed_copies: parking_lot::Mutex<BTreeMap<ClusterId, String>>,
+    pub(crate) holds: Arc<Holds>,
     /// The replicas that this process has created, or has compared with their backups.
     pub(crate) checked_histories: parking_lot::Mutex<BTreeSet<ClusterId>>,
     pub(crate) identity: base_mtls::TlsIdentity,
@@ -113,9 +113,22 @@ pub(crate) fn set_aside_directory(store: &Path, id: ClusterId) -> PathBuf {
 }
 
 impl CellState {
+    /// Every request calls this. For a replica without holds, it costs one lookup.
+    pub(crate) fn allowed(&self, id: ClusterId) -> Allowed {
+        let holds = self.holds.of(id);
+        if holds.is_empty() { Allowed::ALL } else { holds::allowed(&holds, self.enforced_safeguards()) }
+    }
+
     /// Returns true if this cell must not run the cluster's requests and control loops.
     pub(crate) fn is_quarantined(&self, id: ClusterId) -> bool {
-        !self.dedicated && (self.faults.contains(id) || self.replicas.is_quarantined(id))
+        !self.allowed(id).run
+    }
+
+    /// Returns the replica's conflict with its backup, if that keeps it out of its group.
+    pub(crate) fn excluding_conflict(&self, id: ClusterId) -> Option<HistoryConflict> {
+        self.holds
+            .conflict(id)
+            .filter(|conflict| Hold::History(*conflict).excludes(self.enforced_safeguards()))
     }
 
     /// Returns the faults because of which this cell refuses clusters.
@@ -140,8 +153,8 @@ impl CellState {
         self.egress.refuse(replica.address.ip());
     }
 
-    pub(crate) fn safeguard_mode(&self, safeguard: Safeguard) -> SafeguardMode {
-        self.fleet_settings.borrow().safeguard_mode(safeguard)
+    pub(crate) fn enforced_safeguards(&self) -> EnforcedSafeguards {
+        self.fleet_settings.borrow().safeguards.enforced()
     }
 
     pub(crate) fn serving_report(&self) -> Arc<ServingReport> {

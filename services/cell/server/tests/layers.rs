@@ -5,8 +5,8 @@ use std::fs;
 use std::path::Path;
 
 /// The top-level modules. Each may use only those before it.
-const LAYERS: &str = "limits migrate assignments process peers cloud config error key_provider dedicated cluster \
-     replicas state lifecycle clients containment maintenance rpc recover inspect cell";
+const LAYERS: &str = "limits migrate assignments process peers cloud config error key_provider dedicated holds \
+     cluster replicas state lifecycle clients containment maintenance rpc recover inspect cell";
 
 /// A link's task and the network that owns the link call each other, so they count as one module.
 const MERGED: (&str, &str) = ("peers::link", "peers");

@@ -189,13 +189,8 @@ impl RaftMember {
     fn record_comparison(&self, found: Option<Divergence>) {
         let mut state = self.comparison.lock();
         let is_repeated = std::mem::replace(&mut state.latest, found.clone()) == found;
-        if (is_repeated || found.is_none()) && state.confirmed != found {
-            state.confirmed = found.clone();
-            drop(state);
-            match found {
-                Some(divergence) => tracing::error!(cluster = %self.tenant(), ?divergence, "{DIVERGED}"),
-                None => tracing::info!(cluster = %self.tenant(), "the responding replicas no longer differ"),
-            }
+        if is_repeated || found.is_none() {
+            state.confirmed = found;
         }
     }
 

@@ -97,6 +97,8 @@ pub(crate) struct MembershipRegistry {
     pub(crate) assignments: RwLock<HashMap<ClusterId, AssignedCells>>,
     /// Replicas that must no longer take part in their group, with the reason.
     pub(crate) removed: RwLock<HashMap<ClusterId, (ReplicaId, String)>>,
+    /// The same for [`crate::RaftHost::exclude_replica`]. They are apart, so that a release undoes no removal.
+    pub(crate) excluded: RwLock<HashMap<ClusterId, (ReplicaId, String)>>,
 }
 
 impl MembershipRegistry {
@@ -110,8 +112,17 @@ impl MembershipRegistry {
         }
     }
 
+    pub(crate) fn removal_reason(&self, tenant: ClusterId, replica: ReplicaId) -> Option<String> {
+        [&self.excluded, &self.removed].into_iter().find_map(|list| {
+            list.read()
+                .get(&tenant)
+                .filter(|(listed, _)| *listed == replica)
+                .map(|(_, reason)| reason.clone())
+        })
+    }
+
     pub(crate) fn is_removed(&self, tenant: ClusterId, replica: ReplicaId) -> bool {
-        self.removed.read().get(&tenant).is_some_and(|(removed, _)| *removed == replica)
+        self.removal_reason(tenant, replica).is_some()
     }
 
     pub(crate) fn forget(&self, tenant: ClusterId) {
@@ -121,6 +132,7 @@ impl MembershipRegistry {
         assignments.shrink_to(2 * remaining);
         drop(assignments);
         self.removed.write().remove(&tenant);
+        self.excluded.write().remove(&tenant);
     }
 }
 

@@ -17,7 +17,6 @@ use tenant_apiserver::HibernationStub;
 use tokio::sync::watch;
 
 use crate::cluster::frontend::ClusterFrontend;
-use crate::lifecycle::history;
 use crate::replicas::damaged::{CertificateState, DamagedFrontend};
 use crate::state::CellState;
 
@@ -35,7 +34,7 @@ pub(super) async fn tls_config(
 ) -> Option<(DeferredAuthServer, ClusterFrontend)> {
     // A replica that its group has left behind says nothing about the cluster, which runs elsewhere.
     let is_only_replica =
-        matches!(history::stopped_for(cell, id), Some(HistoryConflict::SingleReplicaBehind(_)));
+        matches!(cell.excluding_conflict(id), Some(HistoryConflict::SingleReplicaBehind(_)));
     if !cell.has_lost_data(id) || (cell.host.removal_reason(id).is_some() && !is_only_replica) {
         return None;
     }

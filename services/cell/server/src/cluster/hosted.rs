@@ -11,7 +11,7 @@ use base_ids::ClusterId;
 use base_net::tasks::TaskGroup;
 use base_opaque::{Opaque, deref_to_fields};
 use cell_backup::audit::AuditQueue;
-use cell_backup::{ClusterBackupState, ClusterGuard, OpenCluster};
+use cell_backup::{ClusterBackupState, ClusterGuard, HistoryConflict, OpenCluster};
 use store_raft::RaftGroup;
 use tenant_apiserver::ControlPlane;
 use tenant_client::SharedApi;
@@ -25,6 +25,7 @@ use crate::cluster::activity::IdleState;
 use crate::cluster::frontend::ClusterFrontend;
 use crate::cluster::usage::{UsageGuard, UsageTracker};
 use crate::config::ActivityConfig;
+use crate::holds::{Hold, Holds};
 use crate::process::memory::ClusterMemory;
 use crate::process::names::ClusterDomain;
 
@@ -44,6 +45,8 @@ pub(crate) struct HostedClusterFields {
     pub(crate) cloud_state: CloudControllerState,
     pub(crate) backup: Arc<ClusterBackupState>,
     pub(crate) audit: Arc<AuditQueue>,
+    /// The list of the whole cell.
+    pub(crate) holds: Arc<Holds>,
     pub(crate) frontend: ClusterFrontend,
     pub(crate) egress: Arc<tenant_outbound::EgressDialer>,
     pub(crate) memory: Arc<ClusterMemory>,
@@ -215,6 +218,9 @@ impl OpenCluster for HostedCluster {
     }
     fn is_store_only(&self) -> bool {
         self.store_only
+    }
+    fn record_conflict(&self, conflict: HistoryConflict) {
+        self.holds.record(self.id, Hold::History(conflict));
     }
     fn volume_quota_gib(&self) -> Option<u32> {
         self.assignment.borrow().directives.limits.volume_gib

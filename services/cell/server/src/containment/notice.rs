@@ -10,6 +10,7 @@ use fleet_rpc::{ClusterFault, ReportFaultRequest};
 use tonic::{Code, Status};
 
 use crate::assignments::{AssignedReplica, ClusterAssignment};
+use crate::lifecycle::holds;
 use crate::process::faults::FaultRecord;
 use crate::state::CellState;
 
@@ -80,6 +81,7 @@ pub(crate) async fn receive(
 
     // New requests are refused from here on.
     cell.faults.insert(FaultRecord::new(id, fault.cause(), &fault.activity, fault.unix_ms, fault.generation));
+    holds::update_quarantine(cell, id);
     tracing::warn!(cluster = %id, cell = %from, "cluster caused a fault on another cell");
 
     let cell = cell.clone();
@@ -92,6 +94,7 @@ pub(crate) async fn receive(
             let released_generation =
                 cell.replicas.assignment(id).map_or(i64::MAX, |assignment| assignment.released_generation);
             cell.faults.forget_before(id, released_generation).await;
+            holds::update_quarantine(&cell, id);
             match cell.cluster(id) {
                 Some(hosted) => cell.apply_quarantine(hosted).await.map(drop),
                 None => Ok(()),

@@ -11,7 +11,8 @@ use crate::assignments::ClusterAssignment;
 use crate::cluster::hosted::HostedCluster;
 use crate::cluster::settings;
 use crate::error::ReplicaError;
-use crate::lifecycle::{hibernate, history, membership};
+use crate::holds::Hold;
+use crate::lifecycle::{hibernate, history, holds, membership};
 use crate::limits::{MAX_CONCURRENT_OPENS, STOP_TIMEOUT};
 use crate::state::CellState;
 
@@ -143,7 +144,7 @@ impl CellState {
         }
         // Do this also for a replica that only moves away, because a later purge would not reach this cell.
         self.destroy_set_aside(id).await?;
-        self.unreviewed_copies.lock().remove(&id);
+        self.holds.clear(id, |hold| matches!(hold, Hold::SetAside { .. }));
         history::forget(self, id);
         self.backups.erase_key(id).await;
         self.assignment_store.remove(id).await?;
@@ -152,6 +153,7 @@ impl CellState {
         self.occupancy.vacate(id).await;
         self.memory.remove(id);
         self.faults.forget_before(id, i64::MAX).await;
+        holds::update_quarantine(self, id);
         Ok(())
     }
 }
@@ -175,8 +177,9 @@ pub(crate) async fn remove_replica(
     }
 
     // A move may be automatic, and must not erase writes that exist nowhere else. The manager keeps asking.
-    if cell.unreviewed_copies.lock().contains_key(&id) {
-        cell.host.exclude_replica(id, "the cluster has left this cell");
+    if !cell.allowed(id).delete {
+        cell.holds.record(id, Hold::Left);
+        holds::apply_or_log(cell, id).await;
         return Err(ReplicaError::UnreviewedCopy);
     }
     cell.remove_locked(id).await

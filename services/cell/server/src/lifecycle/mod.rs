@@ -6,6 +6,7 @@ pub(crate) mod backups;
 pub(crate) mod divergence;
 pub(crate) mod hibernate;
 pub(crate) mod history;
+pub(crate) mod holds;
 pub(crate) mod keys;
 pub(crate) mod membership;
 pub(crate) mod open;

@@ -22,7 +22,7 @@ use crate::cluster::tunnels::{TunnelDialer, TunnelMount, announce_tunnels};
 use crate::cluster::usage::UsageTracker;
 use crate::cluster::{settings, signing_keys};
 use crate::error::ReplicaError;
-use crate::lifecycle::membership;
+use crate::lifecycle::{holds, membership};
 use crate::limits::{BOOTSTRAP_TIMEOUT, STOP_TIMEOUT};
 use crate::process::memory::ClusterMemory;
 use crate::replicas::state::ReplicaEvent;
@@ -42,6 +42,7 @@ impl CellState {
             self.replicas.set_assignment(assignment.clone());
             self.backups.expect_key(assignment.cluster);
             self.faults.forget_before(assignment.cluster, assignment.released_generation).await;
+            holds::update_quarantine(self, assignment.cluster);
         }
         Ok(())
     }
@@ -199,6 +200,7 @@ async fn open_cluster(
         egress: cell.egress.clone(),
         backup: Arc::default(),
         audit,
+        holds: cell.holds.clone(),
         activity: UsageTracker::new(),
         recent_requests: AtomicU64::new(0),
         unready_nodes: Default::default(),

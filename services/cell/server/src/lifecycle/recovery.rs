@@ -1,5 +1,6 @@
 //! The repairs that only the operator can order: continuing a cluster from this replica alone, setting a damaged
-//! replica aside, and accepting a replica's state after a conflict. The cell and its other clusters keep running.
+//! replica aside, accepting a replica's state after a conflict, and dismissing its copies. The cell and its other
+//! clusters keep running.
 //!
 //! Each operation checks its own preconditions under the cluster lock, because its request may be late or repeated.
 //!
@@ -16,7 +17,7 @@ use tonic::Status;
 use crate::assignments::ClusterAssignment;
 use crate::cluster::signing_keys;
 use crate::error::{ReplicaError, to_status};
-use crate::lifecycle::history;
+use crate::lifecycle::{divergence, history, holds};
 use crate::limits::STOP_TIMEOUT;
 use crate::replicas::state::ReplicaEvent;
 use crate::state::CellState;
@@ -29,6 +30,8 @@ pub(crate) struct ExpectedReplica {
     pub(crate) epoch: u64,
     pub(crate) generation: i64,
     pub(crate) revision: u64,
+    /// True if the replica was chosen to end a tie, and not because its group has lost its quorum.
+    pub(crate) is_tied: bool,
 }
 
 impl CellState {
@@ -44,7 +47,7 @@ impl CellState {
     /// Makes this replica the only member of its group, serves the cluster from it, and returns the new epoch.
     ///
     /// # Errors
-    /// `FAILED_PRECONDITION` if the group has a quorum, or if the replica differs from `expected`.
+    /// `FAILED_PRECONDITION` if the group has a quorum and no tie is to end, or if the replica differs from `expected`.
     pub(crate) async fn force_new_group(
         self: &Arc<Self>,
         id: ClusterId,
@@ -56,11 +59,11 @@ impl CellState {
         // The peers' messages must be handled meanwhile, so this precedes the lock.
         let awake = self.wake_and_enter(id).await.ok().flatten();
         let has_quorum = match &awake {
-            Some((hosted, _)) => {
+            Some((hosted, _)) if !expected.is_tied => {
                 let read = tokio::time::timeout(QUORUM_CHECK_TIMEOUT, hosted.group().read_index()).await;
                 matches!(read, Ok(Ok(_)))
             }
-            None => false,
+            _ => false,
         };
 
         let cluster_lock = self.cluster_lock(id);
@@ -73,6 +76,9 @@ impl CellState {
             return Err(Status::failed_precondition(
                 "the cluster still has a quorum, so its cells are not lost",
             ));
+        }
+        if expected.is_tied && !divergence::is_tied(self, id) {
+            return Err(Status::failed_precondition("the replica is in no tie"));
         }
         if self.has_lost_data(id) || self.is_hibernated(id) {
             return Err(Status::failed_precondition("the replica cannot be opened"));
@@ -124,6 +130,13 @@ impl CellState {
             return Ok(());
         }
 
+        // After a restore of the database, the notice can have a later generation than the rebuilt replica, and would
+        // stop that too.
+        if self.holds.conflict(id) == Some(HistoryConflict::Replaced) {
+            let withdrawn = self.backups.publish_replacement(id, self.id, Vec::new()).await;
+            withdrawn.map_err(|error| Status::unavailable(base_error::chain(&error).to_string()))?;
+        }
+
         let directory = self.set_aside_directory(id);
         self.host.set_aside(id, &directory).await.map_err(|error| to_status(error.into()))?;
         tracing::warn!(cluster = %id, directory = %directory.display(), "set the damaged replica aside");
@@ -136,32 +149,43 @@ impl CellState {
         Ok(())
     }
 
-    /// Ends the cluster's conflicts on this cell in favor of the replica's present state. Idempotent.
+    /// Ends the replica's conflict with its backup in favor of its present state. A replaced replica stays stopped.
+    /// Idempotent.
     pub(crate) async fn accept_state(&self, id: ClusterId) -> Result<(), Status> {
         let cluster_lock = self.cluster_lock(id);
         let _guard = cluster_lock.lock().await;
         let assignment = self.assignment_up_to(id, i64::MAX)?;
         let store_error = |error: HostError| to_status(error.into());
-
-        // A replaced replica is only released. It stops again if its notice is still in the bucket.
-        let stopped_for = history::stopped_for(self, id);
-        if stopped_for != Some(HistoryConflict::Replaced) {
-            if stopped_for.is_none() {
-                self.get_or_wake_locked(id).await.map_err(to_status)?;
-            }
-            let group = self.host.open_group(id).await.map_err(store_error)?;
-            let accepted = self.backups.accept_state(id, &group).await;
-            accepted.map_err(|error| Status::unavailable(base_error::chain(&error).to_string()))?;
+        match self.excluding_conflict(id) {
+            Some(HistoryConflict::Replaced) => return Ok(()),
+            Some(_) => {}
+            None => drop(self.get_or_wake_locked(id).await.map_err(to_status)?),
         }
 
-        history::forget(self, id);
-        if stopped_for.is_some() {
-            self.host.set_stop_record(id, bytes::Bytes::new()).await.map_err(store_error)?;
-            if self.cluster(id).is_none() {
-                self.open(assignment).await.map_err(to_status)?;
-            }
+        let behind = match self.holds.conflict(id) {
+            Some(HistoryConflict::SingleReplicaBehind(last)) => Some(last),
+            _ => None,
+        };
+        let group = self.host.open_group(id).await.map_err(store_error)?;
+        let accepted = self.backups.accept_state(id, &group, behind).await;
+        accepted.map_err(|error| Status::unavailable(base_error::chain(&error).to_string()))?;
+
+        let enforced = self.enforced_safeguards();
+        self.holds.clear(id, |hold| hold.can_accept_state(enforced));
+        self.checked_histories.lock().remove(&id);
+        holds::apply(self, id).await.map_err(store_error)?;
+        if behind.is_some() && self.cluster(id).is_none() {
+            self.open(assignment).await.map_err(to_status)?;
         }
         Ok(())
+    }
+
+    /// Ends the holds of the cluster's set-aside copies. Their files stay until the cluster leaves this cell. Idempotent.
+    pub(crate) async fn dismiss_copies(&self, id: ClusterId) -> Result<(), Status> {
+        let cluster_lock = self.cluster_lock(id);
+        let _guard = cluster_lock.lock().await;
+        let dismissed = holds::dismiss_copies(&self.holds, id, &self.set_aside_directory(id)).await;
+        dismissed.map_err(|error| Status::unavailable(error.to_string()))
     }
 
     /// Erases the files that [`CellState::set_aside`] has kept. The caller holds the cluster lock.
@@ -183,7 +207,7 @@ impl CellState {
         if matches!(self.get_or_wake_locked(id).await, Ok(Some(_))) {
             return Ok(false);
         }
-        if !self.host.has_replica(id) || history::stopped_for(self, id).is_some() {
+        if !self.host.has_replica(id) || self.excluding_conflict(id).is_some() {
             return Ok(true);
         }
 

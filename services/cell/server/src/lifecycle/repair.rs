@@ -8,7 +8,7 @@ use base_ids::ClusterId;
 use futures::stream::{self, StreamExt};
 
 use crate::assignments::{ClusterAssignment, ReplicaRole};
-use crate::lifecycle::history;
+use crate::lifecycle::holds;
 use crate::lifecycle::membership::role;
 use crate::limits::{MAX_CONCURRENT_OPENS, STOP_TIMEOUT};
 use crate::replicas::state::ReplicaEvent;
@@ -31,8 +31,7 @@ pub(crate) async fn repair(cell: Arc<CellState>) {
         let mut due: BTreeSet<ClusterId> =
             cell.replicas.ids_where(|state| state.damage().is_some()).into_iter().collect();
         due.extend(cell.host.removed_replicas().into_iter().map(|(id, _)| id));
-        let conflicts = cell.backups.conflicts().into_iter();
-        due.extend(conflicts.filter(|(_, conflict)| history::must_stop(cell, *conflict)).map(|(id, _)| id));
+        due.extend(cell.holds.all().into_keys().filter(|id| !cell.allowed(*id).take_part));
         rounds = due.iter().map(|id| (*id, rounds.get(id).map_or(1, |round| round + 1))).collect();
         stream::iter(due)
             .for_each_concurrent(MAX_CONCURRENT_OPENS, |id| repair_one(cell, id, rounds[&id]))
@@ -46,10 +45,8 @@ async fn repair_one(cell: &CellState, id: ClusterId, round: u64) {
     let Ok(_guard) = cluster_lock.try_lock() else { return };
     let Some(assignment) = cell.replicas.assignment(id) else { return };
 
-    let was_stopped = history::stopped_for(cell, id).is_some();
-    if let Err(error) = history::enforce(cell, id).await {
-        tracing::warn!(cluster = %id, error = %base_error::chain(&error), "failed to record whether the replica is stopped");
-    }
+    let was_stopped = cell.host.removal_reason(id).is_some();
+    holds::apply_or_log(cell, id).await;
 
     if let Some(reason) = cell.host.removal_reason(id) {
         // A hibernated cluster is not closed, so that its connections survive a successful rebuild.
@@ -67,7 +64,9 @@ async fn repair_one(cell: &CellState, id: ClusterId, round: u64) {
     let outcome = match role(cell, &assignment) {
         _ if cell.cluster(id).is_some() => Ok(()),
         // The assignment arrived after its replica was removed.
-        Some(ReplicaRole::Leaving) if !cell.host.has_replica(id) => cell.remove_locked(id).await,
+        Some(ReplicaRole::Leaving) if !cell.host.has_replica(id) && cell.allowed(id).delete => {
+            cell.remove_locked(id).await
+        }
         _ if assignment.replicas.len() > 1 || has_backed_off || was_stopped => {
             cell.open(ClusterAssignment { may_create: false, ..assignment }).await.map(drop)
         }

@@ -17,8 +17,8 @@ use fleet_model::status::{CellStats, ClusterLoad};
 use fleet_rpc::peer_link_report::State as LinkState;
 use store_raft::{PeerStatus, PeerTransport};
 
+use crate::holds::{self, Hold};
 use crate::lifecycle::backups::BackupReplicas;
-use crate::lifecycle::{divergence, history};
 use crate::process::counters::{CounterValues, RateSample, STATUS_CLASSES, top};
 use crate::process::resources;
 use crate::replicas::state::ReplicaState;
@@ -91,16 +91,17 @@ fn findings(cell: &CellState) -> Vec<SafeguardFinding> {
         });
     }
 
-    let divergences = divergence::findings(cell).into_iter().map(|(id, message)| (id, message, false));
-    for (safeguard, mut messages) in [
-        (Safeguard::ReplicaDigest, divergences.collect()),
-        (Safeguard::BackupHistory, history::findings(cell)),
-    ] {
-        messages.sort();
-        for (id, message, can_accept_state) in messages.into_iter().take(MAX_FINDINGS_PER_SAFEGUARD) {
-            let remedy = FindingRemedy { can_accept_state, ..FindingRemedy::default() };
-            findings.push(SafeguardFinding { safeguard, member: None, cluster: Some(id), message, remedy });
-        }
+    let enforced = cell.enforced_safeguards();
+    let data_dir = cell.store.parent().unwrap_or(&cell.store);
+    let mut held = Vec::new();
+    for (id, mut holds) in cell.holds.all() {
+        // A check of the backup can end after its replica is gone.
+        holds.retain(|hold| !matches!(hold, Hold::History(_)) || cell.host.has_replica(id));
+        held.extend(holds::findings(id, &holds, enforced, cell.applied_revision(id), data_dir));
+    }
+    for safeguard in Safeguard::ALL {
+        let found = held.iter().filter(|finding| finding.safeguard == safeguard);
+        findings.extend(found.take(MAX_FINDINGS_PER_SAFEGUARD).cloned());
     }
     findings
 }

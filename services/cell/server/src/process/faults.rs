@@ -253,6 +253,19 @@ fn decode(slot: &[u8; SLOT_BYTES]) -> Option<FaultRecord> {
 mod tests {
     use super::*;
 
+    #[test]
+    fn slots_have_the_bytes_of_release_0_2() {
+        let cluster = ClusterId::from_uuid(uuid::Uuid::from_bytes([0x11; 16]));
+        let fields: [&[u8]; 4] =
+            [b"\x49\x14\xb1\x5d", &[0x11; 16], b"\x05\0\0\0\0\0\0\0\x07\0\0\0\0\0\0\0", b"\x02GET"];
+        let mut expected = fields.concat();
+        expected.resize(512, 0);
+
+        let slot = encode(cluster, Cause::OutOfMemory, "GET", 5, 7);
+        assert_eq!(slot.to_vec(), expected);
+        assert_eq!(decode(&slot), Some(FaultRecord::new(cluster, Cause::OutOfMemory, "GET", 5, 7)));
+    }
+
     #[tokio::test]
     async fn last_exit_is_the_recorded_fault_or_else_the_suspect() {
         let faulty = ClusterId::generate();

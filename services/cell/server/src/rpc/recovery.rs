@@ -5,8 +5,8 @@ use std::sync::Arc;
 use fleet_rpc::recovery_server::Recovery;
 use fleet_rpc::{
     AcceptStateRequest, AcceptStateResponse, ForceNewGroupRequest, ForceNewGroupResponse, GetStartRequest,
-    GetStartResponse, InspectReplicaRequest, InspectReplicaResponse, PublishReplacementRequest,
-    PublishReplacementResponse, SetAsideReplicaRequest, SetAsideReplicaResponse,
+    GetStartResponse, InspectReplicaRequest, InspectReplicaResponse, KeepCopyRequest, KeepCopyResponse,
+    PublishReplacementRequest, PublishReplacementResponse, SetAsideReplicaRequest, SetAsideReplicaResponse,
 };
 use tonic::{Request, Response, Status};
 
@@ -44,6 +44,7 @@ impl Recovery for RecoveryService {
             last_index,
             revision: cell.applied_revision(id),
             recovered_epoch: cell.host.recovered_epoch(id).map_or(0, to_wire_epoch),
+            is_tied: divergence::is_tied(cell, id),
         });
         Ok(Response::new(response.unwrap_or_default()))
     }
@@ -52,13 +53,23 @@ impl Recovery for RecoveryService {
         &self,
         request: Request<ForceNewGroupRequest>,
     ) -> Result<Response<ForceNewGroupResponse>, Status> {
-        let ForceNewGroupRequest { cluster_id, epoch, generation, revision } = request.into_inner();
+        let ForceNewGroupRequest { cluster_id, epoch, generation, revision, ends_tie } = request.into_inner();
         let id = parse_cluster_id(&cluster_id)?;
-        let expected = ExpectedReplica { epoch: epoch.into(), generation, revision };
+        let expected = ExpectedReplica { epoch: epoch.into(), generation, revision, is_tied: ends_tie };
 
         let cell = self.0.clone();
         let epoch = run_to_completion(async move { Ok(cell.force_new_group(id, expected).await) }).await??;
         Ok(Response::new(ForceNewGroupResponse { epoch: to_wire_epoch(epoch) }))
+    }
+
+    async fn keep_copy(
+        &self,
+        request: Request<KeepCopyRequest>,
+    ) -> Result<Response<KeepCopyResponse>, Status> {
+        let id = parse_cluster_id(&request.get_ref().cluster_id)?;
+        let cell = self.0.clone();
+        run_to_completion(async move { Ok(divergence::keep_tied_copy(&cell, id).await) }).await??;
+        Ok(Response::new(KeepCopyResponse {}))
     }
 
     async fn accept_state(
@@ -66,13 +77,12 @@ impl Recovery for RecoveryService {
         request: Request<AcceptStateRequest>,
     ) -> Result<Response<AcceptStateResponse>, Status> {
         let id = parse_cluster_id(&request.get_ref().cluster_id)?;
-        if !request.get_ref().has_left {
-            let cell = self.0.clone();
+        let cell = self.0.clone();
+        if request.get_ref().has_left {
+            run_to_completion(async move { Ok(cell.dismiss_copies(id).await) }).await??;
+        } else {
             run_to_completion(async move { Ok(cell.accept_state(id).await) }).await??;
         }
-        divergence::mark_reviewed(&self.0, id)
-            .await
-            .map_err(|error| Status::unavailable(error.to_string()))?;
         Ok(Response::new(AcceptStateResponse {}))
     }
 

@@ -47,23 +47,27 @@ impl RaftHost {
     /// earlier epoch, or missing acknowledged entries. The caller should delete each one or rebuild it with
     /// [`RaftHost::join_as_learner`].
     pub fn removed_replicas(&self) -> Vec<(ClusterId, String)> {
-        let removed = self.resources.registry.removed.read();
-        let current =
-            removed.iter().filter(|(tenant, (replica, _))| self.replica_id(**tenant) == Some(*replica));
-        current.map(|(tenant, (_, reason))| (*tenant, reason.clone())).collect()
+        let registry = &self.resources.registry;
+        let mut tenants: BTreeSet<ClusterId> = registry.removed.read().keys().copied().collect();
+        tenants.extend(registry.excluded.read().keys().copied());
+        tenants.into_iter().filter_map(|tenant| Some((tenant, self.removal_reason(tenant)?))).collect()
     }
 
     /// Returns the reason if the tenant is among [`RaftHost::removed_replicas`].
     pub fn removal_reason(&self, tenant: ClusterId) -> Option<String> {
-        let (replica, reason) = self.resources.registry.removed.read().get(&tenant)?.clone();
-        (self.replica_id(tenant) == Some(replica)).then_some(reason)
+        self.resources.registry.removal_reason(tenant, self.replica_id(tenant)?)
     }
 
     /// Makes this host's replica stop sending and accepting messages, and lists it in [`RaftHost::removed_replicas`].
     pub fn exclude_replica(&self, tenant: ClusterId, reason: &str) {
         if let Some(id) = self.replica_id(tenant) {
-            self.resources.registry.mark_removed(tenant, id, reason);
+            self.resources.registry.excluded.write().insert(tenant, (id, reason.to_owned()));
         }
+    }
+
+    /// Undoes [`RaftHost::exclude_replica`]. A replica that its group has removed stays removed.
+    pub fn release_replica(&self, tenant: ClusterId) {
+        self.resources.registry.excluded.write().remove(&tenant);
     }
 
     /// Creates an empty replica of a group that one of `peers` leads. The leader then sends it the whole

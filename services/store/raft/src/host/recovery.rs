@@ -90,16 +90,13 @@ impl RaftHost {
     }
 
     /// Durably stores the caller's reason for not using a replica. The record is not encrypted, and is deleted with the
-    /// replica. An empty record removes the previous one, and undoes [`RaftHost::exclude_replica`].
+    /// replica. An empty record removes the previous one.
     ///
     /// # Errors
     /// Fails if the tenant has no replica here, or if the log cannot be written.
     pub fn set_stop_record(&self, tenant: ClusterId, record: Bytes) -> BoxFuture<'_, Result<(), HostError>> {
         Box::pin(async move {
             self.replica_id(tenant).ok_or(HostError::Unknown(tenant))?;
-            if record.is_empty() {
-                self.resources.registry.removed.write().remove(&tenant);
-            }
             let change = LogChange::Metadata { slot: metadata::STOP_RECORD, value: record };
             Ok(self.log.commit(group_of(tenant), vec![change]).await?)
         })

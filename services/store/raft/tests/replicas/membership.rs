@@ -377,3 +377,23 @@ async fn a_learner_whose_identity_failed_to_sync_does_not_open() {
     let opened = host.open_group(cells.tenant).await;
     assert_matches!(opened, Err(HostError::Log(_)));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_release_undoes_an_exclusion_but_no_removal() {
+    let cells = TestCells::start(default_config).await;
+    write(&cells, 2, "a").await;
+    let host = cells.host(0);
+    host.exclude_replica(cells.tenant, "it is held");
+    assert_eq!(host.removed_replicas(), [(cells.tenant, "it is held".to_owned())]);
+    host.release_replica(cells.tenant);
+    assert_eq!(host.removal_reason(cells.tenant), None);
+
+    cells.group(2).await.close().await;
+    cells.host(2).force_new_group(cells.tenant).await.expect("forced");
+    host.check_epoch(cells.tenant, &cells.ids, tokio::time::Instant::now() + Duration::from_secs(1)).await;
+    host.exclude_replica(cells.tenant, "it is held");
+    host.set_stop_record(cells.tenant, Default::default()).await.expect("no stop record");
+    host.release_replica(cells.tenant);
+    assert_removed(&cells, 0, "epoch 1").await;
+    cells.close().await;
+}
