@@ -8,14 +8,16 @@ use std::process::{Child, Command};
 use anyhow::{Context, Result, ensure};
 use dev_testkit::{ApiClient, FleetOptions, Kubeconfig, TestFleet, spawn_child, stdout_of};
 use fleet_model::Cluster;
+use nix::sys::signal::{Signal, kill};
 use serde_json::Value;
 
 use crate::replicas::membership::{PausedCell, WAIT, settled_cells};
 use crate::replicas::{
-    CONFIG_MAPS, api_address, config_map, config_path, create, direct_client, kubeconfig, names,
+    CONFIG_MAPS, api_address, config_map, config_path, create, direct_client, kubeconfig, names, pid_of,
 };
 
 const ACCEPT_STATE: &str = "fleet cluster accept-state blue --org acme --yes";
+const DISMISS_COPY: &str = "fleet cluster dismiss-copy blue --org acme --yes";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; run `cargo xtask test --system`"]
@@ -52,16 +54,12 @@ async fn restore_two_of_three(fleet: &mut TestFleet) -> Result<()> {
     }
 
     fleet.stop()?;
-    let mut inspect = fleet.bare_command("cell");
-    inspect.arg("inspect").arg(cell_directory(fleet, 3)).args(["--cluster", &cluster.id.to_string()]);
-    inspect.args("--set-aside 1 --prefix /registry/configmaps/default/lost -o json".split(' '));
-    let exported = stdout_of(&mut inspect)?;
-    let list: Value = serde_json::from_str(&exported)?;
-    ensure!(list["items"][2]["value"]["data"]["n"] == "lost-2", "{exported}");
+    let list = export_copy(fleet, 3, &cluster, "lost")?;
+    ensure!(list["items"][2]["value"]["data"]["n"] == "lost-2", "{list}");
 
     fleet.restart()?;
 
-    // The copy outlasts a restart and a move, until the operator has reviewed it.
+    // The copy outlasts a restart and a move, until the operator has dismissed it.
     WAIT.until_true("the cluster shrinks", async || {
         fleet.cli("cluster update blue --org acme --replicas 1").map(|_| true)
     })
@@ -73,10 +71,90 @@ async fn restore_two_of_three(fleet: &mut TestFleet) -> Result<()> {
     let copy = cell_directory(fleet, 3).join(format!("store/damaged/{}/1", cluster.id));
     ensure!(copy.exists(), "the move has erased the copy");
 
-    WAIT.until_true("the state is accepted", async || fleet.cli(ACCEPT_STATE).map(|_| true)).await?;
+    WAIT.until_true("the copy is dismissed", async || fleet.cli(DISMISS_COPY).map(|_| true)).await?;
     WAIT.until_true("the copy is erased", async || Ok(!copy.exists())).await?;
+
+    // The dismissal has not resumed the backup.
+    wait_for_status(fleet, "its backup is paused").await?;
+    wait_for_command(fleet, "fleet cluster accept-state blue --org acme").await?;
+    WAIT.until_true("the state is accepted", async || fleet.cli(ACCEPT_STATE).map(|_| true)).await?;
     let api = ApiClient::new(&config)?;
     check_continues_after(fleet, &cluster, &api, lost_revision).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; run `cargo xtask test --system`"]
+async fn the_operator_ends_a_tie_and_the_other_state_is_kept() -> Result<()> {
+    let mut fleet = TestFleet::start(FleetOptions { cells: 3, demo: false, ..FleetOptions::default() })?;
+    end_tie(&mut fleet).await.with_context(|| fleet.logs())
+}
+
+async fn end_tie(fleet: &mut TestFleet) -> Result<()> {
+    let (client, cluster) = create(fleet, 3).await?;
+    let config = kubeconfig(&client, &cluster).await?;
+    settled_cells(&client, &cluster).await?;
+    fleet.stop()?;
+    (1..=3).try_for_each(|cell| copy_directory(fleet, cell, "store", "snapshot"))?;
+    fleet.restart()?;
+
+    // This history is the longer one, so that no entry of the other can be appended to it.
+    let lost_revision = write(&direct_client(fleet, 3, &config)?, "lost", 30).await?;
+    wait_for_backup(fleet, &cluster, lost_revision).await?;
+    fleet.stop()?;
+    copy_directory(fleet, 3, "store", "first-history")?;
+
+    (1..=3).try_for_each(|cell| copy_directory(fleet, cell, "snapshot", "store"))?;
+    fleet.restart()?;
+    write(&direct_client(fleet, 2, &config)?, "new", 1).await?;
+    // A clean stop stores that the write is committed.
+    fleet.stop()?;
+    fleet.restart()?;
+
+    // The second cell restarts too, because a leader would remove a follower that has lost entries.
+    let silent = PausedCell::cell(fleet, 1)?;
+    let paused = [PausedCell::cell(fleet, 2)?, PausedCell::cell(fleet, 3)?];
+    copy_directory(fleet, 3, "first-history", "store")?;
+    for cell in [2, 3] {
+        kill(pid_of(fleet, cell)?, Signal::SIGKILL)?;
+    }
+    drop(paused);
+    wait_for_status(fleet, r#""cells":["cell-2","cell-3"]"#).await?;
+    wait_for_command(fleet, "fleet cluster choose-replica blue --org acme --cell CELL").await?;
+
+    let choose = "fleet cluster choose-replica blue --org acme --cell cell-3 --yes";
+    WAIT.until_true("only the first cell is unreachable", async || {
+        Ok(client.cells().await?.iter().map(|cell| cell.reachable).eq([false, true, true]))
+    })
+    .await?;
+    let refusal = fleet.cli(choose).err().context("a silent cell may decide the tie")?.to_string();
+    ensure!(refusal.contains("cell cell-1"), "{refusal}");
+
+    fleet.cli("cell replace cell-1 --yes --wait=false")?;
+    WAIT.until_true("the replica is chosen", async || fleet.cli(choose).map(|_| true)).await?;
+    write(&direct_client(fleet, 3, &config)?, "chosen", 1).await?;
+
+    // The cell with the copy gets a replica again, although the copy is not dismissed.
+    drop(silent);
+    WAIT.until_true("the first cell returns", async || fleet.cli("cell resume cell-1").map(|_| true)).await?;
+    for cell in 1..=3 {
+        WAIT.until_true("every cell has the chosen state", async || {
+            let names = names(&direct_client(fleet, cell, &config)?).await?;
+            Ok(names.contains("lost-29") && names.contains("chosen-0") && !names.contains("new-0"))
+        })
+        .await?;
+    }
+    ensure!(settled_cells(&client, &cluster).await?.len() == 3);
+
+    // Accepting the state dismisses no copy.
+    WAIT.until_true("the state is accepted", async || fleet.cli(ACCEPT_STATE).map(|_| true)).await?;
+    fleet.stop()?;
+    let list = export_copy(fleet, 2, &cluster, "new")?;
+    ensure!(list["items"][0]["value"]["data"]["n"] == "new-0", "{list}");
+    fleet.restart()?;
+    wait_for_command(fleet, "fleet cluster dismiss-copy blue --org acme").await?;
+
+    WAIT.until_true("the copy is dismissed", async || fleet.cli(DISMISS_COPY).map(|_| true)).await?;
+    check_continues_after(fleet, &cluster, &ApiClient::new(&config)?, lost_revision).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -122,7 +200,7 @@ async fn restore_single_replica(fleet: &mut TestFleet) -> Result<()> {
         copy_directory(fleet, 1, "snapshot", "store")?;
         fleet.restart()?;
         ensure!(names(&api).await.is_err(), "the old disk has served before `{command}`");
-        wait_for_status(fleet, "continue from the backup with `roadstead fleet cluster rebuild`").await?;
+        wait_for_command(fleet, "fleet cluster rebuild blue --org acme").await?;
 
         fleet.cli(command)?;
         WAIT.until_true(command, async || Ok(names(&api).await?.contains("lost-9") == has_writes)).await?;
@@ -277,7 +355,19 @@ async fn check_continues_after(
     let windows = fleet.client()?.restore_points(&cluster.organization, cluster.id).await?.windows;
     ensure!(windows.is_sorted_by(|a, b| a.last.revision < b.first.revision), "{windows:?}");
     api.get(&format!("/history/{lost_revision}{CONFIG_MAPS}/lost-2")).await?;
-    WAIT.until_true("the findings end", async || Ok(!status(fleet).await?.contains("accept-state"))).await
+    WAIT.until_true("the findings end", async || {
+        let findings = fleet.client()?.fleet_status().await?.findings;
+        Ok(findings.iter().all(|finding| finding.cluster.is_none()))
+    })
+    .await
+}
+
+/// Lists the ConfigMaps with `prefix` that only the first copy on a stopped cell has.
+fn export_copy(fleet: &TestFleet, cell: u8, cluster: &Cluster, prefix: &str) -> Result<Value> {
+    let mut inspect = fleet.bare_command("cell");
+    inspect.arg("inspect").arg(cell_directory(fleet, cell)).args(["--cluster", &cluster.id.to_string()]);
+    inspect.args(format!("--set-aside 1 --prefix /registry/configmaps/default/{prefix} -o json").split(' '));
+    Ok(serde_json::from_str(&stdout_of(&mut inspect)?)?)
 }
 
 /// Cells that run without a manager and without the other cells, until this is dropped.
@@ -337,6 +427,10 @@ async fn wait_for_backup(fleet: &TestFleet, cluster: &Cluster, revision: u64) ->
 
 async fn status(fleet: &TestFleet) -> Result<String> {
     Ok(serde_json::to_string(&fleet.client()?.fleet_status().await?)?)
+}
+
+async fn wait_for_command(fleet: &TestFleet, command: &str) -> Result<()> {
+    wait_for_status(fleet, &format!(r#""command":"roadstead {command}""#)).await
 }
 
 async fn wait_for_status(fleet: &TestFleet, expected: &str) -> Result<()> {

@@ -12,17 +12,18 @@ use cell_server::Cell;
 use dev_testkit::{ApiClient, Kubeconfig, S3Server};
 use fleet_member::FleetLink;
 use fleet_model::fleet::{BackupSettings, FleetRole, FleetSecrets, FleetSettings};
-use fleet_pki::{BackupKeyWrapper, FleetKey};
+use fleet_pki::{BackupKeyWrapper, FleetKey, ReplacementSigner, ReplicaGeneration};
 use fleet_rpc::backup_keys_server::{BackupKeys, BackupKeysServer};
 use fleet_rpc::backup_objects_client::BackupObjectsClient;
 use fleet_rpc::backup_objects_server::{BackupObjects, BackupObjectsServer};
 use fleet_rpc::cell_client::CellClient;
+use fleet_rpc::recovery_client::RecoveryClient;
 use fleet_rpc::restore_cluster_request::Action;
 use fleet_rpc::{
-    AccessObjectRequest, AccessObjectResponse, AssignClusterRequest, Assignment, ConvertBackupKeyRequest,
-    ConvertBackupKeyResponse, DestroyBackupRequest, IssueCredentialRequest, ListRestorePointsRequest,
-    RemoveClusterRequest, Replica, RestoreClusterRequest, RestoreInPlace, StoreRequest,
-    VerifyRestorePointRequest,
+    AcceptStateRequest, AccessObjectRequest, AccessObjectResponse, AssignClusterRequest, Assignment,
+    ConvertBackupKeyRequest, ConvertBackupKeyResponse, DestroyBackupRequest, IssueCredentialRequest,
+    ListRestorePointsRequest, PublishReplacementRequest, RemoveClusterRequest, Replica,
+    RestoreClusterRequest, RestoreInPlace, SetAsideReplicaRequest, StoreRequest, VerifyRestorePointRequest,
 };
 use futures::future::join_all;
 use reqwest::Method;
@@ -51,6 +52,7 @@ struct RunningCell {
     id: CellId,
     cell: Cell,
     rpc: CellClient<Channel>,
+    recovery: RecoveryClient<Channel>,
     tasks: TaskGroup,
 }
 
@@ -142,7 +144,9 @@ impl BackupFleet {
         let manager = identity(&self.ca, FleetRole::Manager, CellId::generate());
         let server_name = fleet_pki::server_name(FleetRole::Cell, member_id(id));
         let channel = manager.channel(&cell.rpc_address.to_string(), &server_name, |endpoint| endpoint);
-        RunningCell { id, cell, rpc: CellClient::new(channel.unwrap()), tasks }
+        let channel = channel.unwrap();
+        let recovery = RecoveryClient::new(channel.clone());
+        RunningCell { id, cell, rpc: CellClient::new(channel), recovery, tasks }
     }
 
     fn assignment(&self, cells: &[RunningCell]) -> Assignment {
@@ -659,4 +663,43 @@ async fn a_follower_keeps_the_backup_key_until_the_cluster_leaves() {
     assert!(saved_keys(dir.path(), id).is_empty());
     assert_eq!(fleet.windows(&restarted).await.unwrap_err().code(), Code::Aborted);
     join_all(cells.into_iter().chain([restarted]).map(RunningCell::stop)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs an S3 server; run `cargo xtask test --system`"]
+async fn only_a_rebuild_ends_the_stop_of_a_replaced_replica_and_it_does_so_for_good() {
+    let fleet = BackupFleet::new(start_s3());
+    let dir = tempfile::tempdir().unwrap();
+    let mut cell = fleet.start_with_backups(dir.path()).await;
+    let id = cell.id;
+    let cluster_id = fleet.cluster.to_string();
+    let kubeconfig = fleet.kubeconfig(&cell).await;
+    let kept = create(&cell.api(&kubeconfig), "kept").await;
+    fleet.wait_for_backup(&cell, revision(&kept)).await;
+
+    // After a restore of the database, the assignments have earlier generations than the notice.
+    let signer = ReplacementSigner::new(&fleet.fleet_key, &fleet.settings.borrow());
+    fleet.settings.send_modify(|settings| settings.replacement_key = signer.public_key());
+    let request = PublishReplacementRequest {
+        cluster_id: cluster_id.clone(),
+        replaced_cell_id: id.to_string(),
+        notice: signer.sign(ReplicaGeneration { cluster: fleet.cluster, cell: id, generation: 9 }).into(),
+    };
+    cell.recovery.publish_replacement(request).await.unwrap();
+    cell.stop().await;
+
+    let mut cell = fleet.start_cell(id, dir.path()).await;
+    let request = AcceptStateRequest { cluster_id: cluster_id.clone(), has_left: false };
+    cell.recovery.accept_state(request).await.unwrap();
+    let refusal = fleet.recover(std::slice::from_ref(&cell)).await.unwrap_err();
+    assert!(refusal.message().contains("recovered without this replica"), "{refusal}");
+
+    let request = SetAsideReplicaRequest { cluster_id, generation: 1, dry_run: false };
+    cell.recovery.set_aside_replica(request).await.unwrap();
+    fleet.recover(std::slice::from_ref(&cell)).await.unwrap();
+    cell.stop().await;
+
+    let cell = fleet.start_cell(id, dir.path()).await;
+    assert_eq!(cell.api(&kubeconfig).get(&format!("{CONFIG_MAPS}/kept")).await.unwrap(), kept);
+    cell.stop().await;
 }
