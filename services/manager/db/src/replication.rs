@@ -179,14 +179,22 @@ impl ManagerDb {
         &self,
         observed: &ReplicaPlacement,
         survivor: CellId,
+        rejoining: &[CellId],
         epoch: u32,
         now: Timestamp,
     ) -> Result<bool, DbError> {
         let id = observed.cluster;
         let all_cells =
             observed.replicas.staying().into_iter().chain(observed.replicas.leaving.iter().copied());
-        let mut statements: Vec<SqlStatement> =
-            all_cells.filter(|cell| *cell != survivor).flat_map(|cell| retire_replica(id, cell)).collect();
+        let mut statements = Vec::new();
+        for cell in all_cells.filter(|cell| *cell != survivor) {
+            // A cell with a copy does not delete a stale replica, and could get no new one until it has.
+            if rejoining.contains(&cell) && !observed.replicas.leaving.contains(&cell) {
+                statements.push(set_role(id, cell, "joining"));
+            } else {
+                statements.extend(retire_replica(id, cell));
+            }
+        }
         statements.extend([
             set_role(id, survivor, "member"),
             sql("UPDATE clusters SET epoch = $2 WHERE id = $1").bind(id).bind(epoch),

@@ -216,7 +216,7 @@ pub fn record_recoveries<'a>(
         // A hostile cell can name any number of clusters, which must not cost a query each.
         for cluster in state.db.clusters_on_cell(cell).await? {
             if let Some(epoch) = epochs.get(&cluster.to_string()) {
-                record_recovery(state, cluster, cell, *epoch).await?;
+                record_recovery(state, cluster, cell, Vec::new(), *epoch).await?;
             }
         }
         Ok(true)
@@ -224,10 +224,12 @@ pub fn record_recoveries<'a>(
 }
 
 /// Like [`record_recoveries`], for one cluster. Returns true if the cluster now continues from `cell` in `epoch`.
+/// The replicas on `rejoining` are rebuilt in place, and the others become stale.
 pub fn record_recovery(
     state: &LifecycleState,
     cluster: ClusterId,
     cell: CellId,
+    rejoining: Vec<CellId>,
     epoch: u32,
 ) -> BoxFuture<'_, Result<bool, DbError>> {
     Box::pin(async move {
@@ -239,7 +241,7 @@ pub fn record_recovery(
                 return Ok(is_replica && epoch == placement.epoch);
             }
 
-            if state.db.record_recovery(&placement, cell, epoch, state.now()).await? {
+            if state.db.record_recovery(&placement, cell, &rejoining, epoch, state.now()).await? {
                 tracing::warn!(%cluster, %cell, epoch, "cluster was recovered by force and continues from one replica");
                 routing::publish_one(state, cluster).await?;
                 state.replication.wake.notify_one();

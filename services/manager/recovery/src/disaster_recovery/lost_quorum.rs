@@ -342,7 +342,7 @@ async fn recover_cluster(
         revision: expected.revision,
         ends_tie: false,
     };
-    continue_from(state, cells, id, survivor.cell, request).await
+    continue_from(state, cells, id, survivor.cell, Vec::new(), request).await
 }
 
 /// Forces a new group on `cell`, records it, and publishes the notices for the other replicas.
@@ -351,6 +351,7 @@ pub(super) async fn continue_from(
     cells: &FleetCells,
     id: ClusterId,
     cell: &CellRow,
+    rejoining: Vec<CellId>,
     request: ForceNewGroupRequest,
 ) -> Result<(), RecoverError> {
     let response = async { recovery_client(state, cell)?.force_new_group(request).await }.await;
@@ -359,7 +360,7 @@ pub(super) async fn continue_from(
         _ => RecoverError::Uncertain(describe_status(cell, &status)),
     })?;
 
-    match maintenance::record_recovery(state, id, cell.id, response.into_inner().epoch).await {
+    match maintenance::record_recovery(state, id, cell.id, rejoining, response.into_inner().epoch).await {
         Ok(true) => {
             histories::publish_now(state, &cells.all, id).await;
             Ok(())

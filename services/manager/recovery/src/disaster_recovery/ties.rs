@@ -91,5 +91,6 @@ async fn end_tie(
         revision: chosen.report.revision,
         ends_tie: true,
     };
-    continue_from(state, cells, id, chosen.cell, request).await
+    let rejoining = replicas.iter().map(|replica| replica.cell.id).collect();
+    continue_from(state, cells, id, chosen.cell, rejoining, request).await
 }

@@ -62,7 +62,7 @@ async fn allows_one_change_until_it_ends_or_is_canceled(harness: &Harness) {
     assert_eq!((after.replicas.desired, &after.replicas.members, after.changing), (1, &cluster.cells, false));
     assert_eq!(db.stale_replicas(None).await.unwrap().len(), 2);
 
-    assert!(db.record_recovery(&after, cluster.cells[0], 1, harness.now()).await.unwrap());
+    assert!(db.record_recovery(&after, cluster.cells[0], &[], 1, harness.now()).await.unwrap());
     assert_eq!(current_placement().await.epoch, 1);
 }
 
