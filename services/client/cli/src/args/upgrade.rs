@@ -19,7 +19,7 @@ pub enum FleetMaintenanceCommand {
     #[command(after_help = examples(&[
         "roadstead fleet upgrade --to 0.2.0 --dry-run",
         "roadstead fleet upgrade --to 0.2.0 --command ./install.sh",
-        "roadstead fleet upgrade --to 0.1.0 --command ./install.sh --rollback",
+        "roadstead fleet upgrade --to 0.2.0 --command ./install.sh --rollback",
     ]))]
     Upgrade(UpgradeArgs),
     /// Switch to the newest data format after an upgrade. A rollback is not possible afterwards
