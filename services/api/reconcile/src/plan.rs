@@ -27,14 +27,6 @@ pub enum ReconcileAction {
         namespace: Option<String>,
         object: Document,
     },
-    /// Creates a subresource, such as `pods/binding`.
-    CreateSubresource {
-        gvr: Gvr,
-        namespace: Option<String>,
-        name: String,
-        subresource: &'static str,
-        object: Document,
-    },
     /// Replaces an object, with optimistic concurrency on the document's `resourceVersion`.
     Update {
         gvr: Gvr,

@@ -141,10 +141,6 @@ impl PlanExecutor {
                     Err(status) => return Err(status),
                 }
             }
-            ReconcileAction::CreateSubresource { gvr, namespace, name, subresource, object } => {
-                let options = CreateOptions { namespace, subresource: Some((name, subresource)) };
-                self.api.create(&gvr, object, options).await?;
-            }
             // The response is a Scale, which must not be cached as the object.
             ReconcileAction::Update { gvr, subresource: Some("scale"), object } => {
                 self.api.update(&gvr, Some("scale"), object).await?;

@@ -294,9 +294,6 @@ fn describe(actions: &[ReconcileAction]) -> Vec<String> {
             ReconcileAction::Create { gvr, object, .. } => {
                 parts.push(write("create", gvr, None, object.name()))
             }
-            ReconcileAction::CreateSubresource { gvr, subresource, name, .. } => {
-                parts.push(write("create", gvr, Some(subresource), name));
-            }
             ReconcileAction::Update { gvr, subresource, object } => {
                 parts.push(write("update", gvr, *subresource, object.name()));
             }
