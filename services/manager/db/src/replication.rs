@@ -173,8 +173,8 @@ impl ManagerDb {
         self.update_replicas(observed, &[], joined.chain(retired).collect(), None).await
     }
 
-    /// Records a forced recovery on `survivor`. All other replicas become stale, and any change in progress
-    /// fails.
+    /// Records a forced recovery on `survivor`. The replicas on `rejoining` join again, all others become stale, and any
+    /// change in progress fails.
     pub async fn record_recovery(
         &self,
         observed: &ReplicaPlacement,

@@ -144,7 +144,6 @@ impl CellState {
         }
         // Do this also for a replica that only moves away, because a later purge would not reach this cell.
         self.destroy_set_aside(id).await?;
-        self.holds.clear(id, |hold| matches!(hold, Hold::SetAside { .. }));
         history::forget(self, id);
         self.backups.erase_key(id).await;
         self.assignment_store.remove(id).await?;
@@ -153,7 +152,7 @@ impl CellState {
         self.occupancy.vacate(id).await;
         self.memory.remove(id);
         self.faults.forget_before(id, i64::MAX).await;
-        holds::update_quarantine(self, id);
+        self.holds.clear(id, |_| true);
         Ok(())
     }
 }

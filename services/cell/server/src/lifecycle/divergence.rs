@@ -66,7 +66,7 @@ async fn replace(cell: &CellState, id: ClusterId) -> io::Result<()> {
     let cluster_lock = cell.cluster_lock(id);
     let Ok(_guard) = cluster_lock.try_lock() else { return Ok(()) };
     if cell.enforced_safeguards().replica_digest {
-        keep_copy(cell, id, Some(Hold::Outvoted)).await?;
+        keep_copy(cell, id, vec![Hold::Outvoted]).await?;
         holds::apply_or_log(cell, id).await;
     }
     Ok(())
@@ -96,20 +96,19 @@ pub(crate) async fn keep_tied_copy(cell: &CellState, id: ClusterId) -> Result<()
     if !is_tied(cell, id) {
         return Err(Status::failed_precondition("the replica is in no tie"));
     }
-    keep_copy(cell, id, None)
+    keep_copy(cell, id, Vec::new())
         .await
         .map_err(|error| Status::unavailable(base_error::chain(&error).to_string()))
 }
 
-/// Copies the replica, and then records the copy together with the hold `also`. The caller holds the cluster lock.
-async fn keep_copy(cell: &CellState, id: ClusterId, also: Option<Hold>) -> io::Result<()> {
+/// Copies the replica, and then records the copy together with the holds `new`. The caller holds the cluster lock.
+async fn keep_copy(cell: &CellState, id: ClusterId, mut new: Vec<Hold>) -> io::Result<()> {
     let directory = cell.set_aside_directory(id);
     let log_end = cell.host.last_log_position(id);
     let path = cell.host.keep_copy(id, &directory).await.map_err(io::Error::other)?;
     let copy: u32 =
         path.file_name().unwrap_or_default().to_string_lossy().parse().map_err(io::Error::other)?;
 
-    let mut new = vec![Hold::SetAside { copy, log_end }];
-    new.extend(also);
+    new.push(Hold::SetAside { copy, log_end });
     holds::record_copy(&cell.holds, id, &directory, new).await
 }

@@ -7,7 +7,7 @@ use base_brake::BrakeSource;
 use base_ids::{CellId, ClusterId};
 use fleet_model::replication::CellState;
 use fleet_model::{Cluster, ClusterState};
-use fleet_rpc::{DestroyBackupRequest, ListRecoveredRequest, RemoveReplicaRequest};
+use fleet_rpc::{DestroyBackupRequest, ListRecoveredRequest, RemoveClusterRequest, RemoveReplicaRequest};
 use futures::future::BoxFuture;
 use futures::stream::{self, StreamExt};
 use manager_db::{CellRow, DbError, StaleReplica};
@@ -125,7 +125,7 @@ async fn remove_stale_replica(
 
     // Until a rebuild from the backup has succeeded, this replica may be the only copy. The exception is a cell that
     // is back in service while the cluster has no place, because the rebuild may need that cell.
-    if let Some(row) = row
+    if let Some(row) = &row
         && row.recover_from_backup
         && !is_purged
         && (is_lost || !row.cluster.cells.is_empty())
@@ -133,10 +133,16 @@ async fn remove_stale_replica(
         return Ok(());
     }
 
-    let request =
-        RemoveReplicaRequest { cluster_id: stale.cluster.to_string(), generation: stale.generation };
-    membership_client(state, cells, stale.cell)?.remove_replica(request).await.map_err(DriveError::Cell)?;
     let mut cell = cells.iter().find(|cell| cell.id == stale.cell).ok_or(DriveError::NoCell)?;
+    let cluster_id = stale.cluster.to_string();
+    if row.is_some() {
+        let request = RemoveReplicaRequest { cluster_id, generation: stale.generation };
+        membership_client(state, cells, cell.id)?.remove_replica(request).await.map_err(DriveError::Cell)?;
+    } else {
+        // This also erases set-aside copies, which no command can dismiss after the purge.
+        let request = RemoveClusterRequest { cluster_id };
+        state.cells.client(cell)?.remove_cluster(request).await.map_err(DriveError::Cell)?;
+    }
     state.observed.await_restart(cell).await;
 
     // A replica that outlived its cluster's deletion may have started a new backup when its cell returned.

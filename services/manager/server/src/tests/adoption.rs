@@ -206,6 +206,24 @@ async fn an_old_replica_stays_until_its_cluster_is_rebuilt() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cell_that_missed_a_purge_erases_its_copies_too() {
+    let mut site = Site::new(None);
+    let fleet = OneCellFleet::start(&mut site).await;
+    let purged = ClusterId::generate();
+    // A cell with a set-aside copy refuses `RemoveReplica`, as this one does.
+    for method in ["RemoveCluster", "DestroyBackup"] {
+        fleet.cell.set_response(method, FakeResponse::Empty);
+    }
+
+    let insert = "INSERT INTO stale_replicas (cluster_id, cell_id, generation)
+         SELECT $1, id, 1 FROM cells WHERE name = 'fake'";
+    fleet.run(insert, purged).await;
+    maintenance::remove_stale(fleet.state(), Some(purged)).await.unwrap();
+    assert!(fleet.state().db.stale_replicas(Some(purged)).await.unwrap().is_empty());
+    fleet.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_adopted_fork_becomes_ready_only_when_it_is_filled() {
     let mut site = Site::new(None);
     for has_journal in [true, false] {
