@@ -3,12 +3,16 @@
 //! Each allocation ends with the tag of the account that was current when it was made. Freeing it credits that
 //! account, whichever thread or task does so. Nothing here may allocate or panic.
 //!
-//! The optimizer assumes that a block from the global allocator has only the requested size. If it sees a caller read
-//! the tag beyond that size, it deletes the whole branch that frees the block. The allocator's methods must therefore
-//! never be inlined. `#[inline(never)]` and `black_box` are only hints, so run `cargo xtask test --dist` after an
-//! upgrade of the compiler.
+//! The optimizer assumes that a block from the global allocator has only the requested size, and that freeing it reads
+//! nothing. If it inlines a method, it may therefore delete the write of the tag, or the whole branch that reads it.
+//! Every pointer to or from a caller passes through [`opaque`], which prevents both. `#[inline(never)]` is a second
+//! defense, and only a hint, so `cargo xtask dist` checks that the compiler has followed it.
+//!
+//! A table of tags outside the blocks would need neither. But it stays resident after a burst, or costs much more CPU
+//! time if its parts are freed.
 
 use std::alloc::{GlobalAlloc, Layout};
+use std::arch::asm;
 use std::cell::Cell;
 use std::sync::atomic::{AtomicI64, Ordering};
 
@@ -95,10 +99,12 @@ fn count(tag: Tag, size: usize, sign: i64) {
     }
 }
 
-/// Rounds `size` up as jemalloc does: to four classes per doubling, which are at least 16 bytes apart.
+/// Rounds `size` up as jemalloc does with pages of 4 KiB: to four classes per doubling, which are at least 16 bytes and
+/// at most one page apart. The smallest class has 8 bytes.
 #[inline]
 fn size_class(size: usize) -> usize {
-    let mask = ((usize::MAX >> ((size - 1) | 1).leading_zeros()) >> 3) | 15;
+    let min_mask = if size <= 8 { 7 } else { 15 };
+    let mask = (((usize::MAX >> ((size - 1) | 1).leading_zeros()) >> 3) | min_mask) & 4095;
     (size + mask) & !mask
 }
 
@@ -108,7 +114,16 @@ fn with_tag(size: usize, align: usize) -> Option<Layout> {
     Layout::from_size_align(size.checked_add(size_of::<Tag>())?, align).ok()
 }
 
-/// Writes the current tag to the end of a new block and counts the block. Returns `block`.
+/// Returns `block`, but the optimizer cannot know which allocation the result points to. It must also assume that the
+/// block has been read. Unlike `black_box`, assembly guarantees this.
+#[inline]
+fn opaque(mut block: *mut u8) -> *mut u8 {
+    // SAFETY: the assembly is only a comment. The options `pure`, `nomem` and `readonly` would weaken the barrier.
+    unsafe { asm!("/* {0} */", inout(reg) block, options(nostack, preserves_flags)) };
+    block
+}
+
+/// Writes `tag` to the end of a new block and counts the block. Returns the pointer for the caller.
 ///
 /// # Safety
 /// `block` is null, or an allocation with the layout `tagged`, which comes from [`with_tag`].
@@ -119,17 +134,15 @@ unsafe fn charge(block: *mut u8, tagged: Layout, tag: Tag) -> *mut u8 {
         unsafe { block.add(tagged.size() - size_of::<Tag>()).cast::<Tag>().write_unaligned(tag) };
         count(tag, tagged.size(), 1);
     }
-    block
+    opaque(block)
 }
 
 /// Returns the tag of a block and the layout with which the inner allocator knows it.
 ///
 /// # Safety
-/// `block` is a live allocation that [`AccountingAllocator`] made for `layout`.
+/// `block` is a live allocation that [`AccountingAllocator`] made for `layout`, and comes from [`opaque`].
 #[inline]
 unsafe fn inspect(block: *mut u8, layout: Layout) -> (Tag, Layout) {
-    // Even without inlining, the optimizer may move a read into the caller.
-    let block = std::hint::black_box(block);
     // SAFETY: `with_tag` accepted this layout when the block was allocated, and `charge` wrote the tag.
     unsafe {
         let tagged = Layout::from_size_align_unchecked(layout.size() + size_of::<Tag>(), layout.align());
@@ -162,6 +175,7 @@ unsafe impl<A: GlobalAlloc> GlobalAlloc for AccountingAllocator<A> {
 
     #[inline(never)]
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
+        let block = opaque(block);
         // SAFETY: the caller guarantees that this allocator made the block for `layout`.
         unsafe {
             let (tag, tagged) = inspect(block, layout);
@@ -172,6 +186,7 @@ unsafe impl<A: GlobalAlloc> GlobalAlloc for AccountingAllocator<A> {
 
     #[inline(never)]
     unsafe fn realloc(&self, block: *mut u8, layout: Layout, new_size: usize) -> *mut u8 {
+        let block = opaque(block);
         let Some(new_tagged) = with_tag(new_size, layout.align()) else { return std::ptr::null_mut() };
         // SAFETY: the caller guarantees that this allocator made the block for `layout`.
         unsafe {
@@ -188,14 +203,22 @@ unsafe impl<A: GlobalAlloc> GlobalAlloc for AccountingAllocator<A> {
 
 #[cfg(test)]
 mod tests {
+    use tikv_jemallocator::{Jemalloc, usable_size};
+
     use super::*;
 
     #[test]
     fn sizes_are_rounded_like_jemalloc() {
-        for (size, expected) in
-            [(5, 16), (16, 16), (17, 32), (128, 128), (129, 160), (257, 320), (4096, 4096), (4100, 5120)]
-        {
-            assert_eq!(size_class(size), expected, "{size}");
+        let boundaries = (1 << 16..4 << 20).step_by(4096).chain((22..29).map(|shift| 1 << shift));
+        for size in (1..1 << 16).chain(boundaries.flat_map(|boundary| boundary - 1..=boundary + 1)) {
+            let layout = Layout::from_size_align(size, 1).unwrap();
+            // SAFETY: the layout is not empty, and jemalloc has made the block for it.
+            unsafe {
+                let block = Jemalloc.alloc(layout);
+                assert!(!block.is_null(), "{size}");
+                assert_eq!(size_class(size), usable_size(block), "{size}");
+                Jemalloc.dealloc(block, layout);
+            }
         }
     }
 }

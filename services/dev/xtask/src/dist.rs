@@ -10,7 +10,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 
 use crate::command::{cargo, output, run};
@@ -62,13 +62,39 @@ pub fn build(root: &Path, target: &Path, with_pgo: bool) -> Result<()> {
     }
     run(crate::with_commit(&mut compile))?;
     let binaries = target.join("dist");
-    if let Some(optimized) = optimized {
-        install(&optimized, &binaries.join(pgo::PACKAGE), "755")?;
-    }
+    let program = binaries.join(pgo::PACKAGE);
+    check_and_strip(optimized.as_ref().unwrap_or(&program), &program)?;
     let out = output_dir(target);
     package(root, &binaries, &out)?;
     clients::check(&binaries)?;
     eprintln!("xtask: the release is in {}", out.display());
+    Ok(())
+}
+
+/// Checks the symbols of `compiled`, and writes the program without them to `destination`.
+fn check_and_strip(compiled: &Path, destination: &Path) -> Result<()> {
+    check_allocator(&output(Command::new("nm").args(["--demangle", "--defined-only"]).arg(compiled))?)?;
+
+    // `destination` may be a hard link to Cargo's copy, which must keep its symbols for the next run.
+    let stripped = destination.with_extension("stripped");
+    run(Command::new("strip").arg("-o").arg(&stripped).arg(compiled))?;
+    Ok(fs::rename(stripped, destination)?)
+}
+
+/// Fails if the output of `nm` lacks a method of the allocator. Each has one caller, the compiler's entry point, so
+/// inlining removes its symbol.
+fn check_allocator(symbols: &str) -> Result<()> {
+    let methods: Vec<&str> = symbols
+        .lines()
+        .filter(|line| line.contains("<base_memory::allocator::AccountingAllocator<"))
+        .filter_map(|line| line.split_once("GlobalAlloc>::")?.1.split('.').next())
+        .collect();
+    for method in ["alloc", "alloc_zeroed", "dealloc", "realloc"] {
+        ensure!(
+            methods.contains(&method),
+            "the compiler has inlined AccountingAllocator::{method}; see services/base/memory/src/allocator.rs"
+        );
+    }
     Ok(())
 }
 
@@ -242,6 +268,29 @@ fn file_names(directory: &Path) -> Result<Vec<String>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_program_with_an_inlined_allocator_is_refused() {
+        let accounting = "base_memory::allocator::AccountingAllocator<tikv_jemallocator::Jemalloc>";
+        for (allocator, methods, inlined) in [
+            (accounting, "alloc alloc_zeroed dealloc realloc", None),
+            (accounting, "alloc.llvm.42 alloc_zeroed dealloc realloc", None),
+            (accounting, "alloc_zeroed dealloc realloc", Some("::alloc;")),
+            (accounting, "alloc dealloc realloc", Some("::alloc_zeroed;")),
+            (accounting, "alloc alloc_zeroed realloc", Some("::dealloc;")),
+            (accounting, "alloc alloc_zeroed dealloc", Some("::realloc;")),
+            ("tikv_jemallocator::Jemalloc", "alloc alloc_zeroed dealloc realloc", Some("::alloc;")),
+        ] {
+            let symbol =
+                |method| format!("04d0 t <{allocator} as core::alloc::global::GlobalAlloc>::{method}\n");
+            let symbols: String = methods.split(' ').map(symbol).collect();
+            match (check_allocator(&symbols), inlined) {
+                (Ok(()), None) => {}
+                (Err(error), Some(method)) => assert!(error.to_string().contains(method), "{error}"),
+                (outcome, _) => panic!("{outcome:?} for {symbols}"),
+            }
+        }
+    }
 
     /// Packages a small, dynamically linked program in place of the binaries, which take long to build.
     #[test]
