@@ -202,7 +202,7 @@ pub async fn before_removal(state: &LifecycleState, cluster: &Cluster) -> Result
 
 /// Makes `cell` the only replica of each cluster that was recovered by force there. If two cells were
 /// recovered at the same epoch, the first to report wins. A replica that was already stale never wins.
-/// Returns false if the cell did not respond.
+/// Returns false if the cell must be asked again.
 pub fn record_recoveries<'a>(
     state: &'a LifecycleState,
     cells: &'a [CellRow],
@@ -220,13 +220,23 @@ pub fn record_recoveries<'a>(
         }
 
         // A hostile cell can name any number of clusters, which must not cost a query each.
+        let mut is_complete = true;
         for cluster in state.db.clusters_on_cell(cell).await? {
-            if let Some(epoch) = epochs.get(&cluster.to_string()) {
+            let Some(epoch) = epochs.get(&cluster.to_string()) else { continue };
+            // The manager that has ordered the recovery also knows which replicas rejoin.
+            if state.db.has_resource_lock(&recovery_lock(cluster), state.now()).await? {
+                is_complete = false;
+            } else {
                 record_recovery(state, cluster, cell, Vec::new(), *epoch).await?;
             }
         }
-        Ok(true)
+        Ok(is_complete)
     })
+}
+
+/// Returns the name of the lock that a manager holds while it orders and records a recovery.
+pub fn recovery_lock(cluster: ClusterId) -> String {
+    format!("quorum-recovery/{cluster}")
 }
 
 /// Like [`record_recoveries`], for one cluster. Returns true if the cluster now continues from `cell` in `epoch`.

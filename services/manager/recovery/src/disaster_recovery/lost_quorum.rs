@@ -297,7 +297,7 @@ pub(super) async fn with_lock(
     cluster: ClusterId,
     recovery: BoxFuture<'_, Result<(), RecoverError>>,
 ) -> Result<(), RecoverError> {
-    let lock = format!("quorum-recovery/{cluster}");
+    let lock = maintenance::recovery_lock(cluster);
     let holder = OperationId::generate().to_string();
     let is_locked = state.db.try_lock_resource(&lock, &holder, state.now()).await;
     if !is_locked.map_err(|error| RecoverError::Refused(error.to_string()))? {
