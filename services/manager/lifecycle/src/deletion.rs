@@ -278,10 +278,10 @@ async fn purge_if_expired(state: &Arc<LifecycleState>, id: ClusterId) -> Result<
         .cluster
         .retention
         .is_some_and(|retention| state.time.has_ended(retention.deleted_at, retention.purge_at));
-    let Some(permit) = state.deletion_permit() else { return Ok(()) };
-    if !is_expired || !cells_confirm(state, &row).await? {
+    if !is_expired || state.is_brake_applied() || !cells_confirm(state, &row).await? {
         return Ok(());
     }
+    let Some(permit) = state.deletion_permit() else { return Ok(()) };
     if start(state, &row, DeletionMode::Purge(permit)).await?.is_some() {
         tracing::info!(cluster = %id, "the retention period has ended; purging the cluster");
     }

@@ -10,7 +10,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use base_brake::DeletionPermit;
 use fleet_model::fleet_key::{FleetKeyInfo, FleetKeyState, FleetKeyStatus};
 use futures::future::BoxFuture;
 use manager_core::fleet_key::{KeyRotation, ROTATION_NAME, RotationStep};
@@ -285,7 +284,7 @@ pub fn retire(
     delete_old_dumps: bool,
 ) -> BoxFuture<'_, Result<FleetKeyStatus, ApiError>> {
     Box::pin(async move {
-        let permit = manager_core::safeguards::check_brake(state)?;
+        manager_core::safeguards::check_brake(state)?;
 
         let still_needed = |needs: &[String]| {
             ApiError::Conflict(format!("the old keys are still needed by: {}", needs.join("; ")))
@@ -319,7 +318,7 @@ pub fn retire(
                 documents::update(state, DocumentOwner::Fleet, ROTATION_NAME, start_over).await?;
                 return Err(still_needed(&["the secrets in the database".to_owned()]));
             }
-            release_bucket(state, &rotation, delete_old_dumps, &permit).await.map_err(to_api_error)?;
+            release_bucket(state, &rotation, delete_old_dumps).await?;
         }
 
         let mut needs = find_needs(state, &rotation, &state.db.manager_fleet_keys().await?).await?;
@@ -343,22 +342,26 @@ async fn release_bucket(
     state: &LifecycleState,
     rotation: &KeyRotation,
     delete_old_dumps: bool,
-    permit: &DeletionPermit<'_>,
-) -> Result<(), RecoveryError> {
+) -> Result<(), ApiError> {
     let Some((bucket, fleet)) = &state.backup_store.bucket else { return Ok(()) };
-    if !delete_old_dumps && !split_dumps(state, rotation).await?.1.is_empty() {
+    if !delete_old_dumps && !split_dumps(state, rotation).await.map_err(to_api_error)?.1.is_empty() {
         return Ok(());
     }
-    bucket.rewrap_backup_keys().await?;
+    bucket.rewrap_backup_keys().await.map_err(to_api_error)?;
 
     // Nothing is deleted before a dump that replaces it has been read back.
-    backups::back_up(state).await?;
-    let (current, old) = split_dumps(state, rotation).await?;
-    bucket.first_readable(&current).await?.ok_or(RecoveryError::NoDump)?;
-    Ok(bucket.delete(*fleet, &current, &old, permit).await?)
+    backups::back_up(state).await.map_err(to_api_error)?;
+    let (current, old) = split_dumps(state, rotation).await.map_err(to_api_error)?;
+    let readable = bucket.first_readable(&current).await.map_err(to_api_error)?;
+    readable.ok_or(RecoveryError::NoDump).map_err(to_api_error)?;
+
+    // The brake may have been applied during the slow work above.
+    let permit = manager_core::safeguards::check_brake(state)?;
+    bucket.delete(*fleet, &current, &old, &permit).await.map_err(to_api_error)
 }
 
-fn to_api_error(error: RecoveryError) -> ApiError {
+fn to_api_error(error: impl Into<RecoveryError>) -> ApiError {
+    let error: RecoveryError = error.into();
     match error {
         RecoveryError::Db(error) => error.into(),
         // Only the operator can call this, so the details may be shown.

@@ -460,9 +460,10 @@ async fn finish(state: &LifecycleState, row: &ClusterRow, previous: &ShardName) 
     }
 
     if let Some((bucket, _)) = state.backup_store.bucket.as_ref().filter(|_| *previous != row.shard) {
-        let Some(permit) = state.deletion_permit() else {
-            return problem("the old backup is kept until the brake is released");
-        };
+        let paused = || problem("the old backup is kept until the brake is released");
+        if state.is_brake_applied() {
+            return paused();
+        }
         if bucket.has_backup(id, previous).await? {
             match backup_verification::verify(state, &row.cluster).await {
                 Ok(Attempt::Restored) => {}
@@ -488,6 +489,8 @@ async fn finish(state: &LifecycleState, row: &ClusterRow, previous: &ShardName) 
         if at_same_step(state, row).await?.is_none() {
             return Ok(());
         }
+        // The brake may have been applied during the verification.
+        let Some(permit) = state.deletion_permit() else { return paused() };
         bucket.delete_backup(id, previous, &permit).await?;
     }
     Ok(state.db.finish_shard_move(id, previous).await?)

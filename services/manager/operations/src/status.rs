@@ -248,7 +248,7 @@ async fn loss_problems(
             stops.remove(&id);
         }
     }
-    let with_stop = |stop: Stop| -> Vec<ClusterId> {
+    let with_stop = |stop: Stop| -> BTreeSet<ClusterId> {
         stops.iter().filter(|(_, found)| **found == stop).map(|(id, _)| *id).collect()
     };
     let without_replicas = with_stop(Stop::ReplicasLost);
@@ -277,7 +277,7 @@ async fn loss_problems(
 /// Returns the organizations and names of the first [`MAX_EXAMPLES`] clusters, sorted.
 async fn example_names(
     state: &OperationsState,
-    ids: Vec<ClusterId>,
+    ids: BTreeSet<ClusterId>,
 ) -> Result<BTreeSet<(Slug, Slug)>, DbError> {
     if ids.is_empty() {
         return Ok(BTreeSet::new());
@@ -331,6 +331,6 @@ async fn count_clusters(state: &OperationsState, cells: &[CellRow]) -> Result<Cl
 
     counts.degraded = degraded.difference(&unavailable).count() as u64;
     counts.unavailable = unavailable.len() as u64;
-    counts.unavailable_examples = qualified_names(example_names(state, Vec::from_iter(unavailable)).await?);
+    counts.unavailable_examples = qualified_names(example_names(state, unavailable).await?);
     Ok(counts)
 }

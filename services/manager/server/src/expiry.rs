@@ -15,25 +15,22 @@ const OPERATION_RETENTION: Duration = Duration::from_secs(90 * 24 * 3600);
 
 /// Never returns. Run it under the lease.
 pub(crate) async fn run(state: Arc<CoreState>) {
+    let db = &state.db;
     loop {
-        let Some((now, permit)) = safeguards::pruning_time(&state) else {
-            tokio::time::sleep(SWEEP_INTERVAL).await;
-            continue;
-        };
-
-        let operations_before = now.saturating_sub(OPERATION_RETENTION).unwrap_or(now);
-        if let Err(error) = state.db.delete_old_operations(operations_before, &permit).await {
-            tracing::warn!(error = %base_error::chain(&error), "failed to delete old operations");
-        }
-        if let Err(error) = state.db.delete_old_audit_events(now, &permit).await {
-            tracing::warn!(error = %base_error::chain(&error), "failed to delete old audit events");
-        }
-        if let Err(error) = state.db.delete_orphaned_manager_reports(&permit).await {
-            tracing::warn!(error = %base_error::chain(&error), "failed to delete the reports of former managers");
-        }
-        let responses_before = now.saturating_sub(rest::idempotency::KEY_RETENTION).unwrap_or(now);
-        if let Err(error) = state.db.delete_expired(now, responses_before, &permit).await {
-            tracing::warn!(error = %base_error::chain(&error), "failed to delete expired rows");
+        if let Some((now, permit)) = safeguards::pruning_time(&state) {
+            let before = |retention: Duration| now.saturating_sub(retention).unwrap_or(now);
+            let responses_before = before(rest::idempotency::KEY_RETENTION);
+            let outcomes = [
+                ("old operations", db.delete_old_operations(before(OPERATION_RETENTION), &permit).await),
+                ("old audit events", db.delete_old_audit_events(now, &permit).await),
+                ("the reports of former managers", db.delete_orphaned_manager_reports(&permit).await),
+                ("expired rows", db.delete_expired(now, responses_before, &permit).await.map(drop)),
+            ];
+            for (rows, outcome) in outcomes {
+                if let Err(error) = outcome {
+                    tracing::warn!(error = %base_error::chain(&error), "failed to delete {rows}");
+                }
+            }
         }
         tokio::time::sleep(SWEEP_INTERVAL).await;
     }

@@ -30,7 +30,6 @@ mod start;
 #[cfg(test)]
 mod tests;
 
-pub use fleet_model::enrollment::EnrollmentToken;
 pub use handle::Manager;
 pub use init::{create_first_operator, init_fleet};
 pub use manager_core::authority::{FleetInit, is_initialized};
@@ -38,12 +37,8 @@ pub use manager_core::config::{ClientsConfig, HttpsConfig, ManagerConfig};
 pub use manager_core::error::ManagerError;
 pub use manager_core::mail::{MailConfig, MailDestination};
 pub use manager_core::pods::{PodGrant, PodTokenError, PodVerifier};
-pub use manager_db::{DatabaseUrl, DbError, ParseDatabaseUrlError};
-pub use manager_http::https::HttpsError;
-pub use manager_identity::auth::password::PasswordError;
+pub use manager_db::{DatabaseUrl, DbError};
 pub use manager_lifecycle::backup_store::bucket::has_readable_dump;
-pub use manager_lifecycle::cell_resync::UnservedCluster;
-pub use manager_recovery::RecoveryError;
 pub use manager_recovery::backup_move::{WRITERS_STOP_WITHIN, move_backups};
 pub use manager_recovery::disaster_recovery::restore::{
     RecoverOptions, RecoveredFleet, recover_fleet, recover_into_new_store, rehearse_recovery, start_drill,

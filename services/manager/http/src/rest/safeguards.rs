@@ -61,8 +61,14 @@ pub(super) async fn apply_brake(
 }
 
 #[utoipa::path(delete, path = "/api/v1/fleet/brake", operation_id = "release_brake",
-    responses((status = 204, description = "Everything that has expired in the meantime is deleted.")))]
-pub(super) async fn release_brake(state: State<Arc<CoreState>>) -> ApiResult<StatusCode> {
+    responses((status = 204, description = "Everything that has expired in the meantime is deleted."),
+        (status = 409, description = "Two copies of the managers' database exist.")))]
+pub(super) async fn release_brake(state: State<Arc<OperationsState>>) -> ApiResult<StatusCode> {
+    if state.ownership.needs_brake() {
+        let reason = "the brake stays applied while two copies of the managers' database exist; see `roadstead fleet \
+                      status`";
+        return Err(ApiError::Conflict(reason.to_owned()));
+    }
     safeguards::release_brake(&state).await.map(|()| StatusCode::NO_CONTENT)
 }
 

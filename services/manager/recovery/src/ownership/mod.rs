@@ -81,6 +81,11 @@ impl OwnershipState {
         self.conflicts.lock().values().map(to_finding).collect()
     }
 
+    /// Returns true while a conflict needs the brake.
+    pub fn needs_brake(&self) -> bool {
+        mode(self) == SafeguardMode::Enforced && !self.conflicts.lock().is_empty()
+    }
+
     /// Resolves with the reason once this manager has stopped, because its database has turned out to be a copy.
     pub async fn refused(&self) -> String {
         let mut refusal = self.refusal.subscribe();

@@ -134,12 +134,8 @@ pub fn compare<'a>(
         {
             let evidence =
                 format!("the one from which this one has taken over, {}, has changed since", takeover.from);
-            report(
-                state,
-                Conflict::Predecessor,
-                claims::has_continued(bucket, &takeover).await?.then_some(evidence),
-            )
-            .await;
+            let has_continued = claims::has_continued(bucket, &takeover).await?;
+            report(state, Conflict::Predecessor, has_continued.then_some(evidence)).await;
         }
         Ok(())
     })

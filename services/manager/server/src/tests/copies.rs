@@ -96,6 +96,8 @@ async fn a_silent_original_leaves_the_choice_to_the_operator(site: &mut Site) {
     let state = &original.manager.state;
     WAIT.assert("a finding", async || findings(&original).await == [Safeguard::FleetOwner]).await;
     journal::sync(state).await.unwrap();
+    let operator = original.operator_token().await;
+    original.send(&operator, "DELETE", "/api/v1/fleet/brake", None).await.expect_status(409);
     assert!(safeguards::check_brake(state).is_err());
     assert!(state.db.organizations("", 10).await.unwrap().is_empty());
     let error = machine.restart(&original).heartbeat(&machine.options.report).await.unwrap_err();
