@@ -7,6 +7,7 @@
 
 use std::fs::{File, OpenOptions};
 use std::io::{Read, Seek, SeekFrom};
+use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
@@ -68,7 +69,22 @@ pub enum ChildHealth {
     /// The child exited or failed to start. It is restarted after a backoff.
     Down {
         reason: String,
+        /// True if `SIGKILL` from another process has ended it.
+        is_killed: bool,
     },
+}
+
+/// The end of a child, as an error.
+#[derive(Debug)]
+struct ChildExit {
+    reason: String,
+    is_killed: bool,
+}
+
+impl std::fmt::Display for ChildExit {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.reason)
+    }
 }
 
 /// Reports readiness to the parent as one line of JSON on standard output. See [`RunningChild::ready`].
@@ -214,21 +230,23 @@ impl ChildSpec {
                     () = stop.cancelled() => return,
                 };
 
-                let reason = match started {
+                let error = match started {
                     Ok((mut child, _)) => {
                         delays.reset();
                         sender.send_replace(ChildHealth::Ready);
                         tokio::select! {
-                            status = child.wait() => format!("{}: {}", describe_exit(status), self.last_log_line()),
+                            status = child.wait() => self.exit_error("", status),
                             () = stop.cancelled() => return terminate(&self.name, child).await,
                         }
                     }
-                    Err(error) => format!("{error:#}"),
+                    Err(error) => error,
                 };
+                let reason = format!("{error:#}");
+                let is_killed = error.downcast_ref::<ChildExit>().is_some_and(|exit| exit.is_killed);
 
                 let delay = delays.next_delay();
                 tracing::warn!(child = %self.name, %reason, wait_ms = delay.as_millis() as u64, "child process is down; restarting it");
-                sender.send_replace(ChildHealth::Down { reason });
+                sender.send_replace(ChildHealth::Down { reason, is_killed });
                 tokio::select! {
                     () = tokio::time::sleep(delay) => {}
                     () = stop.cancelled() => return,
@@ -265,7 +283,7 @@ impl ChildSpec {
             Ok(Ok(Some(line))) => line,
             Ok(_) => {
                 let status = child.wait().await;
-                bail!("{} {}: {}", self.name, describe_exit(status), self.last_log_line());
+                return Err(self.exit_error(&format!("{} ", self.name), status));
             }
             Err(_) => {
                 terminate(&self.name, child).await;
@@ -278,6 +296,13 @@ impl ChildSpec {
         let message = serde_json::from_str(&line)
             .with_context(|| format!("{} printed {line:?} instead of a readiness message", self.name))?;
         Ok((child, message))
+    }
+
+    /// Returns an error with a [`ChildExit`], whose reason starts with `prefix`.
+    fn exit_error(&self, prefix: &str, status: std::io::Result<ExitStatus>) -> anyhow::Error {
+        let is_killed = status.as_ref().is_ok_and(|status| status.signal() == Some(Signal::SIGKILL as i32));
+        let reason = format!("{prefix}{}: {}", describe_exit(status), self.last_log_line());
+        anyhow::Error::msg(ChildExit { reason, is_killed })
     }
 
     /// Returns the last non-empty line of the child's log, where a failing child reports the cause.

@@ -54,8 +54,6 @@ const BOOT_LOG_BYTES: u64 = 64 << 10;
 const SIMULATED_BOOT_TIME: Duration = Duration::from_secs(3);
 /// The message of a simulated machine. It is short because tables repeat it. The CLI recognizes the first word.
 const SIMULATED_MESSAGE: &str = "simulated: no container runs. For real nodes, use `cargo xtask up --sudo`";
-/// The words with which `base-child` reports that a child was killed.
-const KILLED: &str = "ended with signal: 9";
 
 pub(crate) struct MachineSettings {
     pub dir: PathBuf,
@@ -493,7 +491,7 @@ impl MachineManager {
                 current if is_killed(current) => return true,
                 ChildHealth::Starting => None,
                 ChildHealth::Ready => Some(String::new()),
-                ChildHealth::Down { reason } => Some(reason.clone()),
+                ChildHealth::Down { reason, .. } => Some(reason.clone()),
             };
             if let Some(message) = message {
                 self.set_status(id, None, &message);
@@ -547,7 +545,7 @@ fn machine_address(host: Option<&HostNetwork>, number: u8) -> Result<IpAddr, Clo
 }
 
 fn is_killed(health: &ChildHealth) -> bool {
-    matches!(health, ChildHealth::Down { reason } if reason.contains(KILLED))
+    matches!(health, ChildHealth::Down { is_killed: true, .. })
 }
 
 fn node_settings(options: &MachineOptions) -> Result<NodeSettings, CloudError> {

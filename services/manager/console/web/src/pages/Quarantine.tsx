@@ -1,10 +1,9 @@
-/** Shows quarantines: on a cluster's pages, and for the whole fleet. */
+/** Shows a quarantine on its cluster's pages. */
 
-import { Link } from "@tanstack/react-router";
 import * as calls from "../api/calls";
-import type { Cluster, FleetStatus, Quarantine } from "../api/types";
+import type { Cluster, Quarantine } from "../api/types";
 import { useIdentity } from "../session";
-import { Age, Button, Card, Note, Table } from "../ui/basics";
+import { Button, Note } from "../ui/basics";
 import { ConfirmDialog } from "../ui/overlays";
 import { refreshFleet } from "./Polled";
 
@@ -35,32 +34,6 @@ export function QuarantineNote({ org, cluster }: { org: string; cluster: Cluster
         {operator && quarantine.cause !== "organization" && <Release org={org} id={cluster.id} name={cluster.name} />}
       </div>
     </Note>
-  );
-}
-
-export function QuarantinedClusters({ status }: { status: FleetStatus }) {
-  const clusters = status.isolation?.quarantined ?? [];
-  if (clusters.length === 0) return null;
-  return (
-    <Card title="Quarantined clusters">
-      <Table label="Quarantined clusters" head={["Cluster", "Organization", "Age", "Runs on", "Reason"]}>
-        {clusters.map(({ id, organization, name, quarantine, effective_isolation }) => (
-          <tr key={id}>
-            <th scope="row">
-              <Link to="/o/$org/clusters/$cluster" params={{ org: organization, cluster: name }}>
-                {name}
-              </Link>
-            </th>
-            <td>{organization}</td>
-            <td>
-              <Age of={quarantine.since} />
-            </td>
-            <td>{effective_isolation} cells</td>
-            <td className="message">{reason(quarantine)}</td>
-          </tr>
-        ))}
-      </Table>
-    </Card>
   );
 }
 

@@ -9,7 +9,6 @@ import { Stat } from "../../ui/layout";
 import { formatDuration } from "../../ui/units";
 import { FleetIncidents } from "../Incidents";
 import { Polled } from "../Polled";
-import { QuarantinedClusters } from "../Quarantine";
 import { freeBytes } from "./capacity";
 import { StopRemedy } from "./Stops";
 
@@ -48,7 +47,6 @@ export default function Health() {
         <>
           <Totals status={status} />
           <Summary status={status} />
-          <QuarantinedClusters status={status} />
           <FleetIncidents />
         </>
       )}
