@@ -195,7 +195,7 @@ async fn a_tie_ends_only_after_the_other_replica_is_kept() {
     }
 
     other.set_tie(true, 0);
-    assert_eq!(choose(&fleet, "a1").await.expect_status(200).body["cells"], json!([chosen_id]));
+    assert_eq!(choose(&fleet, "a1").await.expect_status(200).body["cells"], json!([chosen_id, other_id]));
     assert_eq!(other.take_recovery_calls(), ["KeepCopy"]);
     assert_eq!(chosen.take_recovery_calls(), ["ForceNewGroup ends_tie=true"]);
 
