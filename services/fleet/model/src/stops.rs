@@ -118,7 +118,7 @@ impl Stop {
                 alert: "ReplicasDiverged",
                 command: "fleet cluster dismiss-copy CLUSTER --org ORG",
                 kept: "The cluster and its backup, unless a purge waits for the copy. That purge continues.",
-                lost: "Each set-aside copy, with the writes that only it has, once the cluster has left its cell.",
+                lost: "Each set-aside copy, with the writes that only it has, once the cluster has left its cell. Export it first.",
             },
             Stop::BehindBackup | Stop::ReplicaReplaced => rebuild("BackupHistoryConflict"),
             Stop::BackupConflict => StopRemedy {

@@ -179,5 +179,13 @@ fn print_status(output: OutputFormat, status: &FleetStatus) -> Result<()> {
             }
         }
     }
+
+    let needs_cells = status.clusters.unavailable > 0 && status.cells.iter().any(|cell| !cell.reachable);
+    if needs_cells && status.problems.iter().all(|problem| problem.remedy.is_none()) {
+        print_line(
+            "\nStart the unreachable cells. Mark each that is gone for good with `roadstead cell replace CELL \
+             --wait=false`, and the status then names the next command.",
+        )?;
+    }
     Ok(())
 }
