@@ -154,7 +154,12 @@ async fn end_tie(fleet: &mut TestFleet) -> Result<()> {
     wait_for_command(fleet, "fleet cluster dismiss-copy blue --org acme").await?;
 
     WAIT.until_true("the copy is dismissed", async || fleet.cli(DISMISS_COPY).map(|_| true)).await?;
-    check_continues_after(fleet, &cluster, &ApiClient::new(&config)?, lost_revision).await
+    check_continues_after(fleet, &cluster, &ApiClient::new(&config)?, lost_revision).await?;
+
+    let repeated = fleet.command("fleet").args(DISMISS_COPY.split(' ').skip(1)).output()?;
+    let message = String::from_utf8_lossy(&repeated.stderr);
+    ensure!(repeated.status.success() && message.contains("lists no such stop"), "{message}");
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -18,7 +18,7 @@ use crate::output::{TableColumns, format_bytes, print_line, print_list, print_st
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 const STUCK_ADVICE: &str = "`fleet cluster placement` shows why no cell can take a replica; if a cluster has no quorum and its cells \
- do not come back, run `cell replace` for each of them and then `fleet recover-quorum`";
+ do not come back, run `cell replace` for each of them, and `fleet status` names the next command";
 
 const CELL_COLUMNS: TableColumns<CellInfo> = TableColumns {
     names: &[

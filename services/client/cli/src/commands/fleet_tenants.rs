@@ -1,9 +1,11 @@
 //! `roadstead fleet org …` and `roadstead fleet cluster …`.
 
 use anyhow::Result;
+use base_ids::{ClusterId, Slug};
 use client_rest::ManagerClient;
 use fleet_model::recovery;
 use fleet_model::replication::MoveReplica;
+use fleet_model::safeguards::FindingRemedy;
 use fleet_model::stops::Stop;
 use fleet_model::store::UpdateStorage;
 use serde_json::json;
@@ -63,7 +65,7 @@ pub(super) async fn org(client: &ManagerClient, command: FleetOrgCommand) -> Res
             shards::move_organization(client, &name, shard, &wait).await
         }
         FleetOrgCommand::Release { name } => {
-            print_stop_preview(Stop::OrganizationQuarantined);
+            preview(client, Stop::OrganizationQuarantined, &name, None).await;
             client.release_organization(&name).await?;
             print_text(&format!("The deleted clusters of organization {name} are released from quarantine."))
         }
@@ -85,6 +87,25 @@ pub(super) async fn org(client: &ManagerClient, command: FleetOrgCommand) -> Res
     }
 }
 
+/// Prints the preview of a command that also succeeds without its stop, and says if the status lists none, so that a
+/// wrong target is noticed.
+async fn preview(client: &ManagerClient, stop: Stop, org: &Slug, cluster: Option<String>) {
+    let is_ended = |remedy: &FindingRemedy| {
+        (remedy.stop == Some(stop) || (stop == Stop::BackupConflict && remedy.can_accept_state))
+            && remedy.organization.as_deref() == Some(org.as_str())
+            && (cluster.is_none() || remedy.cluster_name == cluster)
+    };
+
+    print_stop_preview(stop);
+    if let Ok(status) = client.fleet_status().await
+        && !status.problems.iter().filter_map(|problem| problem.remedy.as_ref()).any(is_ended)
+    {
+        print_stderr(
+            "`roadstead fleet status` lists no such stop for this target, so the command may have no effect.",
+        );
+    }
+}
+
 pub(super) async fn cluster(fleet: &FleetSession, command: FleetClusterCommand) -> Result<()> {
     use FleetClusterCommand::{
         AcceptState, ChooseReplica, DismissCopy, Move, Placement, Rebuild, Release, RotateKey, SetQuota,
@@ -102,6 +123,8 @@ pub(super) async fn cluster(fleet: &FleetSession, command: FleetClusterCommand) 
     let org = &target.org;
     let cluster = &target.cluster;
     let client = &fleet.client;
+    // The status names clusters, so an ID is compared with none.
+    let name = Some(target.to_string()).filter(|name| name.parse::<ClusterId>().is_err());
 
     match command {
         Placement { output_args, .. } => super::upgrade::print_placement(
@@ -114,7 +137,7 @@ pub(super) async fn cluster(fleet: &FleetSession, command: FleetClusterCommand) 
             wait::report(client, operation, &wait, OutputFormat::Table, &done).await
         }
         Release { output_args, .. } => {
-            print_stop_preview(Stop::Quarantined);
+            preview(client, Stop::Quarantined, org, name).await;
             let released = client.release_cluster(org, cluster).await?;
             print_result(
                 output_args.output,
@@ -139,13 +162,13 @@ pub(super) async fn cluster(fleet: &FleetSession, command: FleetClusterCommand) 
             print_text(&format!("Every replica of cluster {target} has a new data key."))
         }
         AcceptState { yes_arg, .. } => {
-            print_stop_preview(Stop::BackupConflict);
+            preview(client, Stop::BackupConflict, org, name).await;
             yes_arg.confirm(&format!("continue cluster {target} from its replicas"))?;
             client.accept_cluster_state(org, cluster).await?;
             print_text(&format!("Cluster {target} continues from the state of its replicas."))
         }
         DismissCopy { yes_arg, .. } => {
-            print_stop_preview(Stop::ReplicaSetAside);
+            preview(client, Stop::ReplicaSetAside, org, name).await;
             yes_arg.confirm(&format!("dismiss the set-aside copies of cluster {target}"))?;
             client.dismiss_cluster_copy(org, cluster).await?;
             print_text(&format!("The set-aside copies of cluster {target} are dismissed."))
