@@ -200,10 +200,10 @@ pub struct FindingRemedy {
     /// The command line. A word in capitals stands for the operator's choice.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub command: Option<String>,
-    /// What is kept when the command runs.
+    /// The data that the command keeps.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub kept: Option<String>,
-    /// What is lost when the command runs.
+    /// The data that the command loses.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lost: Option<String>,
     /// The cells whose replica can be chosen after a tie.

@@ -52,9 +52,9 @@ pub struct StopRemedy {
     pub alert: &'static str,
     /// The command's words after `roadstead`. Words in capitals stand for arguments.
     pub command: &'static str,
-    /// What is kept when the command runs, as sentences.
+    /// The data that the command keeps, as sentences.
     pub kept: &'static str,
-    /// What is lost when the command runs, as sentences.
+    /// The data that the command loses, as sentences.
     pub lost: &'static str,
 }
 

@@ -112,7 +112,8 @@ pub(super) async fn verify_and_claim_database(
 /// Reads the database's owner. It applies pending migrations but changes nothing else.
 async fn database_owner(url: &DatabaseUrl) -> Result<DatabaseOwner, DbError> {
     let db = ManagerDb::open(url).await?;
-    let (cells, fleet) = (db.cells().await, db.fleet_id().await);
+    let cells = db.cells().await;
+    let fleet = db.fleet_id().await;
     db.close().await;
     Ok(DatabaseOwner { cells: cells?.into_iter().map(|cell| cell.id).collect(), fleet: fleet? })
 }

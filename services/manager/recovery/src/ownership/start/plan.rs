@@ -297,7 +297,7 @@ mod tests {
             ),
             ("a reboot", asked(Unknown, Silent), Step::WaitForWitness),
             ("a cell calls", waited(Witness::Member, None), Step::AskBucket),
-            ("nobody objects", waited(Witness::Member, Some(BucketResponse::Silent)), start(false)),
+            ("no manager objects", waited(Witness::Member, Some(BucketResponse::Silent)), start(false)),
             ("the cell is a copy too", waited(Witness::Member, objection), Step::MarkAsCopy(text())),
             (
                 "an objection during the wait",
