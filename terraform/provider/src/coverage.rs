@@ -107,6 +107,7 @@ const MOVED_FIELDS: &[(&str, &str, &str, &str)] = &[
     ("fork_cluster", "allow_unconfined_pods", "roadstead_cluster", "fork_allow_unconfined_pods"),
     ("fork_cluster", "run_jobs", "roadstead_cluster", "fork_run_jobs"),
     ("fork_cluster", "share_volumes", "roadstead_cluster", "fork_share_volumes"),
+    ("fork_cluster", "allow_inconsistent_volumes", "roadstead_cluster", "fork_allow_inconsistent_volumes"),
     ("fork_cluster", "time_to_live_seconds", "roadstead_cluster_settings", "time_to_live_seconds"),
     ("upgrade_cluster", "version", "roadstead_cluster", "kubernetes_version"),
     ("roll_back_cluster", "version", "roadstead_cluster", "kubernetes_version"),

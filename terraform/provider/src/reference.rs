@@ -179,7 +179,7 @@ fn the_cluster_module_offers_every_argument() {
         }
     }
     let of_forks = "source point replace_lost_volumes with_volumes allow_outbound allow_public_load_balancers \
-        allow_unconfined_pods run_jobs share_volumes";
+        allow_unconfined_pods run_jobs share_volumes allow_inconsistent_volumes";
     let expected: Vec<String> =
         of_forks.split(' ').map(|name| format!("roadstead_cluster.fork_{name}")).collect();
     assert_eq!(missing, expected);

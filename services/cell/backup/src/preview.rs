@@ -124,6 +124,9 @@ fn describe(plan: RestorePlan, past_state: &RestoredState) -> RestorePreview {
         warnings: plan.warnings.into_iter().map(to_warning).collect(),
         volumes: plan.volumes.into_iter().map(to_preview_volume).collect(),
         currency: None,
+        changes: Vec::new(),
+        blocked: Vec::new(),
+        blocked_count: 0,
     }
 }
 

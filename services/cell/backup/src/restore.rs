@@ -541,6 +541,8 @@ pub(crate) fn plan(
         share_volumes: choices.share_volumes,
         allow_outbound: choices.allow_outbound,
         allow_public_load_balancers: choices.allow_public_load_balancers,
+        allow_unconfined_pods: choices.allow_unconfined_pods,
+        allow_inconsistent_volumes: choices.allow_inconsistent_volumes,
     };
     Ok(match kind {
         RestoreKind::Restore { with_rbac } => tenant_restore::restore(

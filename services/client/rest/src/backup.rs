@@ -59,12 +59,10 @@ impl ManagerClient {
         cluster: impl Into<ClusterRef>,
         request: &Undelete,
     ) -> Result<RestorePreview> {
-        let Undelete { resource, namespace, name, replace_lost_volumes } = request;
+        let Undelete { resource, namespace, name, .. } = request;
         let mut query = format!("resource={}&name={}", encode_segment(resource), encode_segment(name));
         query.extend(namespace.iter().map(|namespace| format!("&namespace={}", encode_segment(namespace))));
-        let choices =
-            RestoreChoices { replace_lost_volumes: *replace_lost_volumes, ..RestoreChoices::default() };
-        self.preview(&cluster_path(org, cluster), "undelete", &query, choices).await
+        self.preview(&cluster_path(org, cluster), "undelete", &query, request.choices()).await
     }
     /// Shows what a fork of `source` at `point` would lack, and what would run a second time in it.
     pub async fn preview_fork(

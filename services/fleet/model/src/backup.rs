@@ -92,6 +92,15 @@ pub struct RestoreCluster {
     /// Give new, empty volumes to the claims whose data is gone. Otherwise their pods cannot start.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub replace_lost_volumes: bool,
+    /// Do not suspend the Jobs and pods that would run again.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub run_jobs: bool,
+    /// Bind the claims on storage that another cluster may use.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub share_volumes: bool,
+    /// Use snapshots of a pod's volumes that are not from one moment. A database may not start on them.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub allow_inconsistent_volumes: bool,
 }
 
 /// The choices of a request that its plan depends on, as the manager passes them to a cell. [`RestoreCluster`] and
@@ -110,6 +119,10 @@ pub struct RestoreChoices {
     pub allow_outbound: bool,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub allow_public_load_balancers: bool,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub allow_unconfined_pods: bool,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub allow_inconsistent_volumes: bool,
 }
 
 impl RestoreChoices {
@@ -133,13 +146,19 @@ impl RestoreChoices {
 
 impl RestoreCluster {
     pub fn choices(&self) -> RestoreChoices {
-        let RestoreCluster { with_volumes, replace_lost_volumes, .. } = *self;
-        RestoreChoices { with_volumes, replace_lost_volumes, ..RestoreChoices::default() }
+        RestoreChoices {
+            with_volumes: self.with_volumes,
+            replace_lost_volumes: self.replace_lost_volumes,
+            run_jobs: self.run_jobs,
+            share_volumes: self.share_volumes,
+            allow_inconsistent_volumes: self.allow_inconsistent_volumes,
+            ..RestoreChoices::default()
+        }
     }
 }
 
 /// Request to restore a deleted object, together with the objects that it contained or owned.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Undelete {
     /// The resource type, as in kubectl. Use `PLURAL.GROUP` for a custom resource.
@@ -151,6 +170,27 @@ pub struct Undelete {
     /// Give new, empty volumes to the claims whose data is gone. Otherwise their pods cannot start.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub replace_lost_volumes: bool,
+    /// Do not suspend the Jobs and pods that would run again.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub run_jobs: bool,
+    /// Bind the claims on storage that another cluster may use.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub share_volumes: bool,
+    /// Use snapshots of a pod's volumes that are not from one moment. A database may not start on them.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub allow_inconsistent_volumes: bool,
+}
+
+impl Undelete {
+    pub fn choices(&self) -> RestoreChoices {
+        RestoreChoices {
+            replace_lost_volumes: self.replace_lost_volumes,
+            run_jobs: self.run_jobs,
+            share_volumes: self.share_volumes,
+            allow_inconsistent_volumes: self.allow_inconsistent_volumes,
+            ..RestoreChoices::default()
+        }
+    }
 }
 
 /// The result of a restore or an undelete.
@@ -186,6 +226,52 @@ pub struct RestorePreview {
     /// The ISO 4217 code of the currency of their costs. Absent if they have none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub currency: Option<String>,
+    /// The objects that would be created, updated or deleted. The list is complete if its length is the sum of
+    /// `written` and `deleted`. It ends after about 2 MiB, which is 15,000 typical objects.
+    #[serde(default)]
+    pub changes: Vec<PlannedChange>,
+    /// The workloads that would not start, up to 1,000.
+    #[serde(default)]
+    pub blocked: Vec<BlockedWorkload>,
+    /// Number of workloads that would not start, including those that `blocked` leaves out.
+    #[serde(default)]
+    pub blocked_count: u64,
+}
+
+/// One write of a restore, an undelete or a fork.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
+pub struct PlannedChange {
+    pub action: ChangeAction,
+    /// The API group. Empty for the core group.
+    pub group: String,
+    /// The plural name of the resource type, such as `deployments`.
+    pub resource: String,
+    /// Absent for a cluster-scoped object.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub namespace: Option<String>,
+    pub name: String,
+}
+
+/// The effect of a [`PlannedChange`] on its object.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum ChangeAction {
+    Create,
+    Update,
+    Delete,
+}
+
+/// A workload whose pods would not start. A workload that another one owns is listed as its owner.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct BlockedWorkload {
+    /// The plural name of the resource type, such as `deployments`.
+    pub resource: String,
+    pub namespace: String,
+    pub name: String,
+    /// Identifies the first cause for programs, such as `MissingSecret`. Later versions may add reasons.
+    pub reason: String,
+    /// Describes the causes.
+    pub message: String,
 }
 
 /// A claim that gets a new volume from a snapshot. The snapshot is crash-consistent for this volume only.
@@ -321,6 +407,9 @@ pub struct CreateFork {
     /// Bind the claims on storage that cannot be copied, such as NFS. The fork can then change the source's data.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub share_volumes: bool,
+    /// Use snapshots of a pod's volumes that are not from one moment. A database may not start on them.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub allow_inconsistent_volumes: bool,
 }
 
 impl CreateFork {
@@ -340,6 +429,7 @@ impl CreateFork {
             allow_unconfined_pods: false,
             run_jobs: false,
             share_volumes: false,
+            allow_inconsistent_volumes: false,
         }
     }
 
@@ -351,6 +441,8 @@ impl CreateFork {
             share_volumes: self.share_volumes,
             allow_outbound: self.allow_outbound,
             allow_public_load_balancers: self.allow_public_load_balancers,
+            allow_unconfined_pods: self.allow_unconfined_pods,
+            allow_inconsistent_volumes: self.allow_inconsistent_volumes,
         }
     }
 

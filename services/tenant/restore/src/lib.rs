@@ -54,7 +54,7 @@ pub struct RestoreOptions {
     pub replace_lost_volumes: bool,
     /// Gives the claims of a restore or a fork new cloud volumes from snapshots.
     pub with_volumes: bool,
-    /// Leaves a fork's Jobs and CronJobs as they are, instead of suspending them.
+    /// Lets one-off work run, instead of suspending it.
     pub run_jobs: bool,
     /// Lets a fork use storage that is not copied, such as NFS.
     pub share_volumes: bool,
@@ -62,6 +62,10 @@ pub struct RestoreOptions {
     pub allow_outbound: bool,
     /// True if the fork's load balancers may be public. Only the warnings depend on this.
     pub allow_public_load_balancers: bool,
+    /// True if the fork starts pods whose connections cannot be blocked. No write depends on this.
+    pub allow_unconfined_pods: bool,
+    /// Lets a pod's claims get volumes from snapshots that are not from one moment.
+    pub allow_inconsistent_volumes: bool,
 }
 
 /// The writes of a restore, fork or undelete, and their effect on the cluster's quota.

@@ -16,6 +16,8 @@ const DEFAULTS: RestoreOptions = RestoreOptions {
     share_volumes: false,
     allow_outbound: false,
     allow_public_load_balancers: false,
+    allow_unconfined_pods: false,
+    allow_inconsistent_volumes: false,
 };
 const WITH_RBAC: RestoreOptions = RestoreOptions { with_rbac: true, ..DEFAULTS };
 

@@ -31,7 +31,7 @@ const FORK_FLAG_IS_FIXED: &str = "This argument applies only when a fork is crea
  `roadstead_cluster_settings` instead, or run `terraform taint` on the cluster to fork again and lose its data.";
 
 /// The boolean arguments of a fork, with their descriptions. All default to false.
-const FORK_FLAGS: [(&str, &str); 7] = [
+const FORK_FLAGS: [(&str, &str); 8] = [
     (
         "fork_replace_lost_volumes",
         "If true, the fork's claims get new, empty volumes in place of the cloud and `local-path` volumes that \
@@ -60,6 +60,11 @@ const FORK_FLAGS: [(&str, &str); 7] = [
         "fork_share_volumes",
         "If true, the fork binds the claims on storage that cannot be copied, such as NFS, and can change the \
          source's data.",
+    ),
+    (
+        "fork_allow_inconsistent_volumes",
+        "If true, the fork uses snapshots of a pod's volumes that are not from one moment. A database may not \
+         start on them.",
     ),
 ];
 
@@ -645,6 +650,7 @@ fn fork_request(planned: &AttributeMap, cluster: &CreateCluster) -> Result<Optio
         allow_unconfined_pods: flag("fork_allow_unconfined_pods"),
         run_jobs: flag("fork_run_jobs"),
         share_volumes: flag("fork_share_volumes"),
+        allow_inconsistent_volumes: flag("fork_allow_inconsistent_volumes"),
         ..CreateFork::new(source, cluster.name.clone())
     }))
 }

@@ -94,13 +94,6 @@ pub struct ForkArgs {
     /// Start pods whose connections cannot be blocked, such as those with hostNetwork. --yes does not imply this
     #[arg(long)]
     pub allow_unconfined_pods: bool,
-    /// Do not suspend Jobs and CronJobs. --yes does not imply this
-    #[arg(long)]
-    pub run_jobs: bool,
-    /// Bind the claims on storage that cannot be copied, such as NFS, so that the fork can change the source's data.
-    /// --yes does not imply this
-    #[arg(long)]
-    pub share_volumes: bool,
     #[command(flatten)]
     pub preview_args: PreviewArgs,
     #[command(flatten)]
@@ -109,13 +102,31 @@ pub struct ForkArgs {
     pub output_args: OutputArgs,
 }
 
-/// The options of a restore, an undelete or a fork that concern its preview.
-#[derive(Debug, Args)]
-pub struct PreviewArgs {
-    /// Give new, empty volumes to the claims whose data is gone, so that their pods can start. --yes does not
-    /// imply this
+/// The options that lift the rules of every kind of copy.
+#[derive(Debug, Clone, Copy, Default, Args)]
+pub struct ConsentArgs {
+    /// Do not suspend Jobs and other work that has run or is running elsewhere. --yes does not imply this
+    #[arg(long)]
+    pub run_jobs: bool,
+    /// Bind the claims on storage that another cluster uses, such as NFS, so that both can change its data. --yes
+    /// does not imply this
+    #[arg(long)]
+    pub share_volumes: bool,
+    /// Give new, empty volumes to the claims whose data is gone or is not copied, so that their pods can start.
+    /// --yes does not imply this
     #[arg(long)]
     pub replace_lost_volumes: bool,
+}
+
+/// The options that a restore, an undelete and a fork share.
+#[derive(Debug, Args)]
+pub struct PreviewArgs {
+    #[command(flatten)]
+    pub consent: ConsentArgs,
+    /// Use snapshots of a pod's volumes that are not from one moment, although a database may not start on them.
+    /// --yes does not imply this
+    #[arg(long)]
+    pub allow_inconsistent_volumes: bool,
     #[command(flatten)]
     pub confirm: ConfirmArgs,
 }

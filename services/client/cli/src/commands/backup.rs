@@ -82,7 +82,10 @@ pub(super) async fn run_backup_command(fleet: &FleetSession, command: BackupComm
                 point: to,
                 with_rbac,
                 with_volumes,
-                replace_lost_volumes: preview_args.replace_lost_volumes,
+                replace_lost_volumes: preview_args.consent.replace_lost_volumes,
+                run_jobs: preview_args.consent.run_jobs,
+                share_volumes: preview_args.consent.share_volumes,
+                allow_inconsistent_volumes: preview_args.allow_inconsistent_volumes,
             };
             let preview = client.preview_restore(org, cluster, &request).await;
             let decision = review(Change::Restore, preview, &preview_args, output_args.output)?;
@@ -112,15 +115,16 @@ async fn fork(fleet: &FleetSession, args: ForkArgs) -> Result<()> {
         name: args.name,
         point: args.at,
         replicas: args.replicas,
-        replace_lost_volumes: args.preview_args.replace_lost_volumes,
         with_volumes: args.with_volumes,
         nodes: args.nodes,
         time_to_live_seconds: args.ttl.map(|ttl| u32::try_from(ttl.as_secs()).unwrap_or(u32::MAX)),
         allow_outbound: args.allow_outbound,
         allow_public_load_balancers: args.allow_public_load_balancers,
         allow_unconfined_pods: args.allow_unconfined_pods,
-        run_jobs: args.run_jobs,
-        share_volumes: args.share_volumes,
+        replace_lost_volumes: args.preview_args.consent.replace_lost_volumes,
+        run_jobs: args.preview_args.consent.run_jobs,
+        share_volumes: args.preview_args.consent.share_volumes,
+        allow_inconsistent_volumes: args.preview_args.allow_inconsistent_volumes,
     };
 
     let preview = client.preview_fork(&org, &source, request.point, request.choices()).await;

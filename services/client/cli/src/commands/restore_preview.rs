@@ -58,7 +58,7 @@ pub(super) fn review(
 
     let can_ask = !args.confirm.yes && std::io::stdin().is_terminal();
     let must_confirm = needs_confirmation(change, preview.as_ref());
-    let mut replace_lost_volumes = args.replace_lost_volumes;
+    let mut replace_lost_volumes = args.consent.replace_lost_volumes;
     if let Some(preview) = &preview {
         if must_confirm && !args.confirm.yes {
             print_stderr(&summary(preview));

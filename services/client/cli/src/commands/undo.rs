@@ -11,7 +11,7 @@ use fleet_model::history::{ChangeType, ObjectChange, UndoRequest};
 use super::confirm::confirm;
 use super::{FleetSession, TargetCluster};
 use crate::args::history::{ChangeSelector, UndoArgs};
-use crate::args::{ConfirmArgs, OutputFormat, PreviewArgs};
+use crate::args::{ConfirmArgs, ConsentArgs, OutputFormat, PreviewArgs};
 use crate::exit::CliError;
 use crate::output::{print_result, print_stderr, sanitize};
 
@@ -35,13 +35,17 @@ pub(super) async fn undo(fleet: &FleetSession, args: UndoArgs) -> Result<()> {
 
     // An undelete brings back the object's last version.
     let ObjectChange { resource, namespace, name, revision, .. } = change;
-    let request = Undelete { resource, namespace, name, replace_lost_volumes: false };
+    let request = Undelete { resource, namespace, name, ..Undelete::default() };
     let last = last_deletion(client, &target, &request).await?;
     if last != revision {
         let message = format!("the object was created and deleted again since; undo revision {last} instead");
         return Err(CliError::Usage(message).into());
     }
-    let preview_args = PreviewArgs { replace_lost_volumes: false, confirm: args.confirm };
+    let preview_args = PreviewArgs {
+        consent: ConsentArgs::default(),
+        allow_inconsistent_volumes: false,
+        confirm: args.confirm,
+    };
     undelete(client, &target, request, &preview_args, output).await
 }
 

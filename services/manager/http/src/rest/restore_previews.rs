@@ -32,6 +32,12 @@ pub(super) struct RestoreParams {
     with_volumes: Option<bool>,
     /// As in the restore.
     replace_lost_volumes: Option<bool>,
+    /// As in the restore.
+    run_jobs: Option<bool>,
+    /// As in the restore.
+    share_volumes: Option<bool>,
+    /// As in the restore.
+    allow_inconsistent_volumes: Option<bool>,
 }
 
 /// The fields of the undelete to preview.
@@ -46,6 +52,12 @@ pub(super) struct UndeleteParams {
     name: String,
     /// As in the undelete.
     replace_lost_volumes: Option<bool>,
+    /// As in the undelete.
+    run_jobs: Option<bool>,
+    /// As in the undelete.
+    share_volumes: Option<bool>,
+    /// As in the undelete.
+    allow_inconsistent_volumes: Option<bool>,
 }
 
 /// The fields of the fork to preview.
@@ -67,6 +79,10 @@ pub(super) struct ForkParams {
     run_jobs: Option<bool>,
     /// As in the fork.
     share_volumes: Option<bool>,
+    /// As in the fork.
+    allow_unconfined_pods: Option<bool>,
+    /// As in the fork.
+    allow_inconsistent_volumes: Option<bool>,
 }
 
 #[utoipa::path(get, path = "/api/v1/organizations/{organization}/clusters/{cluster}/restore-preview", operation_id = "preview_restore",
@@ -79,11 +95,17 @@ pub(super) async fn restore(
     ctx: ClusterContext,
     uri: Uri,
 ) -> ApiResult<Json<RestorePreview>> {
-    let RestoreParams { point, with_rbac, with_volumes, replace_lost_volumes } = parse_query(&uri)?;
-    let point = backup::resolve_point(&state, &ctx.cluster, point).await?;
-    let action = PreviewAction::Restore { point, with_rbac: with_rbac.unwrap_or_default() };
-    let choices =
-        RestoreChoices { with_volumes: with_volumes.unwrap_or_default(), ..replacing(replace_lost_volumes) };
+    let params: RestoreParams = parse_query(&uri)?;
+    let point = backup::resolve_point(&state, &ctx.cluster, params.point).await?;
+    let action = PreviewAction::Restore { point, with_rbac: params.with_rbac.unwrap_or_default() };
+    let choices = RestoreChoices {
+        with_volumes: params.with_volumes.unwrap_or_default(),
+        replace_lost_volumes: params.replace_lost_volumes.unwrap_or_default(),
+        run_jobs: params.run_jobs.unwrap_or_default(),
+        share_volumes: params.share_volumes.unwrap_or_default(),
+        allow_inconsistent_volumes: params.allow_inconsistent_volumes.unwrap_or_default(),
+        ..RestoreChoices::default()
+    };
     preview(&state, &ctx, action, choices).await
 }
 
@@ -97,14 +119,16 @@ pub(super) async fn undelete(
     ctx: ClusterContext,
     uri: Uri,
 ) -> ApiResult<Json<RestorePreview>> {
-    let UndeleteParams { resource, namespace, name, replace_lost_volumes } = parse_query(&uri)?;
-    preview(
-        &state,
-        &ctx,
-        PreviewAction::Undelete { resource, namespace, name },
-        replacing(replace_lost_volumes),
-    )
-    .await
+    let params: UndeleteParams = parse_query(&uri)?;
+    let choices = RestoreChoices {
+        replace_lost_volumes: params.replace_lost_volumes.unwrap_or_default(),
+        run_jobs: params.run_jobs.unwrap_or_default(),
+        share_volumes: params.share_volumes.unwrap_or_default(),
+        allow_inconsistent_volumes: params.allow_inconsistent_volumes.unwrap_or_default(),
+        ..RestoreChoices::default()
+    };
+    let UndeleteParams { resource, namespace, name, .. } = params;
+    preview(&state, &ctx, PreviewAction::Undelete { resource, namespace, name }, choices).await
 }
 
 #[utoipa::path(get, path = "/api/v1/organizations/{organization}/clusters/{cluster}/fork-preview", operation_id = "preview_fork",
@@ -130,15 +154,10 @@ pub(super) async fn fork(
         share_volumes: params.share_volumes.unwrap_or_default(),
         allow_outbound: params.allow_outbound.unwrap_or_default(),
         allow_public_load_balancers: params.allow_public_load_balancers.unwrap_or_default(),
+        allow_unconfined_pods: params.allow_unconfined_pods.unwrap_or_default(),
+        allow_inconsistent_volumes: params.allow_inconsistent_volumes.unwrap_or_default(),
     };
     preview(&state, &ctx, action, choices).await
-}
-
-fn replacing(replace_lost_volumes: Option<bool>) -> RestoreChoices {
-    RestoreChoices {
-        replace_lost_volumes: replace_lost_volumes.unwrap_or_default(),
-        ..RestoreChoices::default()
-    }
 }
 
 fn parse_query<T: DeserializeOwned>(uri: &Uri) -> ApiResult<T> {

@@ -8,7 +8,7 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use base_ids::OperationId;
-use fleet_model::backup::{RestoreChoices, RestoreCluster, RestoreResult, Undelete};
+use fleet_model::backup::{RestoreCluster, RestoreResult, Undelete};
 use fleet_model::{Operation, OperationKind};
 use manager_core::CoreState;
 use manager_core::problem::ApiError;
@@ -59,9 +59,11 @@ pub(super) async fn undelete(
     new_id: NewId,
     JsonBody(request): JsonBody<Undelete>,
 ) -> ApiResult<Response> {
-    let choices =
-        RestoreChoices { replace_lost_volumes: request.replace_lost_volumes, ..RestoreChoices::default() };
-    let workflow = RestoreWorkflow { undelete: Some(request), choices, ..RestoreWorkflow::default() };
+    let choices = request.choices();
+    // Only the object is stored here, because a manager of release 0.2.0 rejects a request with newer fields.
+    let Undelete { resource, namespace, name, .. } = request;
+    let object = Undelete { resource, namespace, name, ..Undelete::default() };
+    let workflow = RestoreWorkflow { undelete: Some(object), choices, ..RestoreWorkflow::default() };
     start(&state, &ctx, new_id, &workflow).await
 }
 
