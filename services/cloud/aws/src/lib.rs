@@ -108,6 +108,8 @@ impl AwsProvider {
                     udp: true,
                     networks: true,
                     volumes: true,
+                    snapshot_sets: true,
+                    snapshots_fixed_at_start: true,
                     spot: true,
                     fixed_image: false,
                     max_disk_gib: None,

@@ -9,7 +9,7 @@ use async_trait::async_trait;
 use base_ids::ClusterId;
 use cloud_interface::{
     CloudError, CloudLoadBalancer, CloudProvider, CloudResource, LoadBalancerSpec, Machine, MachineSpec,
-    ProviderDescription, ResourceKind, ResourceSpec, SharedCloud,
+    ProviderDescription, ResourceKind, ResourceSpec, SharedCloud, SnapshotSetSpec,
 };
 use parking_lot::Mutex;
 
@@ -134,6 +134,14 @@ impl CloudProvider for MeasuredProvider {
 
     async fn ensure_resource(&self, spec: &ResourceSpec) -> Result<CloudResource, CloudError> {
         self.count(self.inner.ensure_resource(spec).await)
+    }
+
+    async fn ensure_snapshot_set(&self, spec: &SnapshotSetSpec) -> Result<Vec<CloudResource>, CloudError> {
+        match self.inner.ensure_snapshot_set(spec).await {
+            // This is no failure, because the controllers then pause the writers instead.
+            unsupported @ Err(CloudError::Unsupported(_)) => unsupported,
+            result => self.count(result),
+        }
     }
 
     async fn list_resources(

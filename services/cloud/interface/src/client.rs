@@ -21,7 +21,7 @@ use crate::model::*;
 use crate::proto::provider_client::ProviderClient;
 use crate::{
     AccountCheck, CallScope, CloudError, CloudResource, ClusterClaim, GrantDigests, GrantPartition,
-    InventoryItem, ResourceKind, ResourceSpec, proto,
+    InventoryItem, ResourceKind, ResourceSpec, SnapshotSetSpec, proto,
 };
 
 /// The common name of every provider's certificate, and one of its DNS names.
@@ -209,6 +209,19 @@ impl CloudProvider for RemoteProvider {
     async fn ensure_resource(&self, spec: &ResourceSpec) -> Result<CloudResource, CloudError> {
         let request = self.request(proto::EnsureResourceRequest { json: to_json(spec) });
         parse_response(&self.client().ensure_resource(request).await?.into_inner().json)
+    }
+
+    async fn ensure_snapshot_set(&self, spec: &SnapshotSetSpec) -> Result<Vec<CloudResource>, CloudError> {
+        let request = self.request(proto::EnsureSnapshotSetRequest { json: to_json(spec) });
+        let response = self.client().ensure_snapshot_set(request).await?.into_inner();
+        let snapshots: Vec<CloudResource> = parse_response(&response.json)?;
+
+        let tokens = snapshots.iter().map(|snapshot| &snapshot.client_token);
+        if !tokens.eq(spec.members.iter().map(|member| &member.client_token)) {
+            let reason = "the provider's response does not list the members of the snapshot set";
+            return Err(CloudError::Unavailable(reason.to_owned()));
+        }
+        Ok(snapshots)
     }
 
     async fn list_resources(

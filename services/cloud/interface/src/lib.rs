@@ -23,6 +23,7 @@ mod redacting;
 mod resources;
 mod restricted;
 mod server;
+mod snapshot_sets;
 pub mod suite;
 mod suite_volumes;
 
@@ -49,6 +50,7 @@ pub use resources::{
 };
 pub use restricted::WithoutNewMachines;
 pub use server::serve;
+pub use snapshot_sets::{MAX_SNAPSHOT_SET_MEMBERS, SnapshotSetMember, SnapshotSetSpec};
 
 /// Generated from `proto/cloud/v1/cloud.proto`.
 #[allow(clippy::all, rust_2018_idioms)]

@@ -12,7 +12,9 @@ use base_ids::ClusterId;
 use cloud_model::{CallScope, MachineSettings, NodeSettings};
 use serde::{Deserialize, Serialize};
 
-use crate::{AccountCheck, CloudError, CloudResource, InventoryItem, ResourceKind, ResourceSpec};
+use crate::{
+    AccountCheck, CloudError, CloudResource, InventoryItem, ResourceKind, ResourceSpec, SnapshotSetSpec,
+};
 
 pub type ResourceTags = BTreeMap<String, String>;
 pub type SharedCloud = Arc<dyn CloudProvider>;
@@ -81,6 +83,19 @@ pub trait CloudProvider: Send + Sync + 'static {
     /// not have.
     async fn ensure_resource(&self, _spec: &ResourceSpec) -> Result<CloudResource, CloudError> {
         Err(CloudError::Unsupported("it has no networks, volumes or snapshots".to_owned()))
+    }
+    /// Snapshots several volumes at one moment, or returns the set that an earlier call has made. Returns one snapshot
+    /// for each member, in order. They may still be pending.
+    ///
+    /// Each member is an ordinary snapshot that is not retained. The other calls find it by its own client token, even
+    /// if this call's response was lost.
+    ///
+    /// # Errors
+    /// `Unsupported` if the provider cannot snapshot these volumes together. It has then created nothing, and the caller
+    /// may pause the writers and use the members' tokens for single snapshots. `Invalid` if the cluster does not have one
+    /// of the volumes. `TokenUsed` if the set has lost a member, or a member's token belongs to another snapshot.
+    async fn ensure_snapshot_set(&self, _spec: &SnapshotSetSpec) -> Result<Vec<CloudResource>, CloudError> {
+        Err(CloudError::Unsupported("it cannot snapshot several volumes at one moment".to_owned()))
     }
     /// Returns the cluster's resources of one kind that are not fully deleted.
     async fn list_resources(
@@ -166,6 +181,11 @@ pub struct ProviderCapabilities {
     pub networks: bool,
     /// Volumes and their snapshots.
     pub volumes: bool,
+    /// True if the provider implements [`CloudProvider::ensure_snapshot_set`]. A call can still be unsupported.
+    pub snapshot_sets: bool,
+    /// True if the data of a single snapshot is fixed once the call that creates it returns. Otherwise it is fixed only
+    /// once the snapshot is ready.
+    pub snapshots_fixed_at_start: bool,
     pub spot: bool,
     /// True if machines cannot be given an image, an instance profile or user data.
     pub fixed_image: bool,

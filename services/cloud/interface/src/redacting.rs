@@ -11,7 +11,7 @@ use crate::boot_log::REDACTED;
 use crate::{
     AccountCheck, CallScope, CloudError, CloudLoadBalancer, CloudProvider, CloudResource, InventoryItem,
     LoadBalancerSpec, Machine, MachineSpec, ProviderDescription, ResourceKind, ResourceSpec, SharedCloud,
-    in_scope,
+    SnapshotSetSpec, in_scope,
 };
 
 /// Returns `cloud` as it acts in `scope`, with errors that never contain the scope's secret.
@@ -81,6 +81,10 @@ impl CloudProvider for RedactingProvider {
 
     async fn ensure_resource(&self, spec: &ResourceSpec) -> Result<CloudResource, CloudError> {
         self.cloud.ensure_resource(spec).await.map_err(|error| self.redact(error))
+    }
+
+    async fn ensure_snapshot_set(&self, spec: &SnapshotSetSpec) -> Result<Vec<CloudResource>, CloudError> {
+        self.cloud.ensure_snapshot_set(spec).await.map_err(|error| self.redact(error))
     }
 
     async fn list_resources(

@@ -7,12 +7,16 @@ use base_ids::ClusterId;
 
 use crate::{
     CallScope, CloudError, CloudLoadBalancer, CloudProvider, CloudResource, LoadBalancerSpec, Machine,
-    MachineSpec, ProviderDescription, ResourceKind, ResourceSpec, SharedCloud, in_scope,
+    MachineSpec, ProviderDescription, ResourceKind, ResourceSpec, SharedCloud, SnapshotSetSpec, in_scope,
 };
 
 /// A provider that refuses to create machines and volumes. Existing ones can still be used and deleted. Its
 /// machines are the only load balancer targets: the other nodes that the provider would accept belong to the operator.
 pub struct WithoutNewMachines(pub SharedCloud);
+
+fn volumes_not_enabled() -> CloudError {
+    CloudError::Unsupported("the operator has not enabled its volumes for this organization".to_owned())
+}
 
 #[async_trait]
 impl CloudProvider for WithoutNewMachines {
@@ -61,10 +65,13 @@ impl CloudProvider for WithoutNewMachines {
 
     async fn ensure_resource(&self, spec: &ResourceSpec) -> Result<CloudResource, CloudError> {
         if spec.id.is_none() && spec.desired.kind() != ResourceKind::Network {
-            let reason = "the operator has not enabled its volumes for this organization";
-            return Err(CloudError::Unsupported(reason.to_owned()));
+            return Err(volumes_not_enabled());
         }
         self.0.ensure_resource(spec).await
+    }
+
+    async fn ensure_snapshot_set(&self, _: &SnapshotSetSpec) -> Result<Vec<CloudResource>, CloudError> {
+        Err(volumes_not_enabled())
     }
 
     async fn list_resources(

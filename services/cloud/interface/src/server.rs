@@ -20,8 +20,8 @@ use crate::proto::provider_server::{Provider, ProviderServer};
 use crate::redacting::in_redacted_scope;
 use crate::{
     CallScope, CloudError, ClusterClaim, ClusterGrant, DesiredResource, InventoryItem, LoadBalancerSpec,
-    MachineSpec, ResourceKind, ResourceSpec, ServerIdentity, SharedCloud, WithoutNewMachines, convert,
-    filter_boot_log, proto,
+    MachineSpec, ResourceKind, ResourceSpec, ServerIdentity, SharedCloud, SnapshotSetSpec,
+    WithoutNewMachines, convert, filter_boot_log, proto,
 };
 
 /// Maximum concurrent calls per connection. A cell uses one connection for thousands of clusters, and clouds
@@ -349,6 +349,18 @@ impl Provider for ProviderService {
         check_snapshot_grant(&cloud, &grant, &mut spec).await?;
         let json = to_json(&cloud.ensure_resource(&spec).await?);
         Ok(Response::new(proto::EnsureResourceResponse { json }))
+    }
+
+    async fn ensure_snapshot_set(
+        &self,
+        request: Request<proto::EnsureSnapshotSetRequest>,
+    ) -> Result<Response<proto::EnsureSnapshotSetResponse>, Status> {
+        let cell = Caller::of(&request)?.cell()?;
+        let mut spec: SnapshotSetSpec = parse_json(&request.get_ref().json)?;
+        spec.tags = convert::parse_tags(spec.tags)?;
+        let cloud = self.for_cell(&cell, spec.cluster)?;
+        let json = to_json(&cloud.ensure_snapshot_set(&spec).await?);
+        Ok(Response::new(proto::EnsureSnapshotSetResponse { json }))
     }
 
     async fn list_resources(

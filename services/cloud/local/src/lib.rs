@@ -191,6 +191,7 @@ impl LocalProvider {
                 false => None,
             };
 
+            let has_volumes = bridge.is_some() && volumes::VolumeStore::is_supported();
             let description = ProviderDescription {
                 name: NAME.to_owned(),
                 capabilities: ProviderCapabilities {
@@ -199,7 +200,9 @@ impl LocalProvider {
                     udp: true,
                     spot: machines.is_some(),
                     networks: machines.is_some(),
-                    volumes: bridge.is_some() && volumes::VolumeStore::is_supported(),
+                    volumes: has_volumes,
+                    snapshot_sets: has_volumes,
+                    snapshots_fixed_at_start: true,
                     fixed_image: true,
                     max_disk_gib: None,
                 },

@@ -4,7 +4,7 @@ use async_trait::async_trait;
 use base_ids::ClusterId;
 use cloud_interface::{
     AccountCheck, CloudError, CloudLoadBalancer, CloudProvider, CloudResource, InventoryItem,
-    LoadBalancerSpec, Machine, MachineSpec, ProviderDescription, ResourceKind, ResourceSpec,
+    LoadBalancerSpec, Machine, MachineSpec, ProviderDescription, ResourceKind, ResourceSpec, SnapshotSetSpec,
 };
 
 /// A provider that refuses every call as `Invalid`, with this reason. The account check reports the reason as a problem.
@@ -52,6 +52,9 @@ impl CloudProvider for RefusedAccount {
         self.refuse()
     }
     async fn ensure_resource(&self, _: &ResourceSpec) -> Result<CloudResource, CloudError> {
+        self.refuse()
+    }
+    async fn ensure_snapshot_set(&self, _: &SnapshotSetSpec) -> Result<Vec<CloudResource>, CloudError> {
         self.refuse()
     }
     async fn list_resources(&self, _: ClusterId, _: ResourceKind) -> Result<Vec<CloudResource>, CloudError> {

@@ -4,6 +4,8 @@
 //! [`FakeProvider::lose_response`] makes it fail after taking effect, and [`FakeProvider::hold`] pauses it so
 //! that a test can kill the caller. [`FakeProvider::calls`] returns the calls received so far.
 
+mod storage;
+
 use std::collections::{BTreeMap, VecDeque};
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
@@ -16,7 +18,7 @@ use tokio::sync::Semaphore;
 
 use crate::model::*;
 use crate::resources::*;
-use crate::{CallScope, CloudError};
+use crate::{CallScope, CloudError, SnapshotSetSpec};
 
 /// The methods of [`CloudProvider`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -31,6 +33,7 @@ pub enum ProviderCall {
     ListBalancers,
     DeleteBalancer,
     EnsureResource,
+    EnsureSnapshotSet,
     ListResources,
     DeleteResource,
     HandOverVolume,
@@ -56,6 +59,13 @@ struct FakeState {
     handed_over: BTreeMap<String, CloudResource>,
     /// See [`FakeProvider::with_all_features`].
     has_all_features: bool,
+    has_snapshot_sets: bool,
+    /// The token of the set to which a snapshot belongs, by snapshot ID.
+    set_tokens: BTreeMap<String, ClientToken>,
+    /// See [`FakeProvider::snapshot_slowly`].
+    snapshots_slowly: bool,
+    /// See [`FakeProvider::fix_snapshots_at_start`].
+    fixes_snapshots_late: bool,
     boots_slowly: bool,
     /// The state of the generator of random faults. See [`FakeProvider::fail_randomly`].
     random_state: Option<u64>,
@@ -102,9 +112,9 @@ impl FakeProvider {
     pub fn new() -> FakeProvider {
         FakeProvider::default()
     }
-    /// Returns a provider that also offers two zones, spot machines, networks and volumes.
+    /// Returns a provider that also offers two zones, spot machines, networks, volumes and snapshot sets.
     pub fn with_all_features() -> FakeProvider {
-        let state = FakeState { has_all_features: true, ..FakeState::default() };
+        let state = FakeState { has_all_features: true, has_snapshot_sets: true, ..FakeState::default() };
         FakeProvider { state: Arc::new(Mutex::new(state)), scope: CallScope::default() }
     }
     pub fn shared(&self) -> SharedCloud {
@@ -149,6 +159,24 @@ impl FakeProvider {
     pub fn boot_slowly(&self, slowly: bool) {
         self.state.lock().boots_slowly = slowly;
     }
+    /// Sets the capability `snapshot_sets`. Without it, the call for a set is unsupported.
+    pub fn offer_snapshot_sets(&self, is_offered: bool) {
+        self.state.lock().has_snapshot_sets = is_offered;
+    }
+    /// Sets the capability `snapshots_fixed_at_start`, which is true at first.
+    pub fn fix_snapshots_at_start(&self, is_fixed: bool) {
+        self.state.lock().fixes_snapshots_late = !is_fixed;
+    }
+    /// Makes new snapshots stay pending until [`FakeProvider::set_resource_state`] is called.
+    pub fn snapshot_slowly(&self, slowly: bool) {
+        self.state.lock().snapshots_slowly = slowly;
+    }
+    /// Simulates an external change of the state of a volume or a snapshot.
+    pub fn set_resource_state(&self, id: &str, state: ResourceState) {
+        if let Some(resource) = self.state.lock().resources.get_mut(id) {
+            resource.state = state;
+        }
+    }
     /// Sets the result of checking any account.
     pub fn set_account_check(&self, check: AccountCheck) {
         self.state.lock().account_check = check;
@@ -179,6 +207,10 @@ impl FakeProvider {
     }
     pub fn resources(&self) -> Vec<CloudResource> {
         self.state.lock().resources.values().cloned().collect()
+    }
+    /// Returns the token of the set with which a snapshot was made, or `None` for a single snapshot.
+    pub fn set_token_of(&self, snapshot_id: &str) -> Option<ClientToken> {
+        self.state.lock().set_tokens.get(snapshot_id).cloned()
     }
     /// Returns the IDs of the volumes that have been handed over.
     pub fn handed_over_volumes(&self) -> Vec<String> {
@@ -284,6 +316,8 @@ impl CloudProvider for FakeProvider {
                     udp: true,
                     networks: all,
                     volumes: all,
+                    snapshot_sets: state.has_snapshot_sets,
+                    snapshots_fixed_at_start: !state.fixes_snapshots_late,
                     spot: all,
                     fixed_image: false,
                     max_disk_gib: Some(1000),
@@ -456,6 +490,13 @@ impl CloudProvider for FakeProvider {
         .await
     }
 
+    async fn ensure_snapshot_set(&self, spec: &SnapshotSetSpec) -> Result<Vec<CloudResource>, CloudError> {
+        self.run_call(ProviderCall::EnsureSnapshotSet, spec.set_token.as_str(), |state| {
+            state.ensure_snapshot_set(spec)
+        })
+        .await
+    }
+
     async fn list_resources(
         &self,
         cluster: ClusterId,
@@ -560,68 +601,5 @@ impl FakeState {
             9 => Some(hang(true)),
             _ => None,
         }
-    }
-
-    fn ensure_resource(&mut self, spec: &ResourceSpec) -> Result<CloudResource, CloudError> {
-        let missing = |id: &str| CloudError::Invalid(format!("the cluster has no resource {id}"));
-        let (source_kind, source_owner) = match &spec.desired {
-            DesiredResource::Volume(volume) => {
-                (ResourceKind::Snapshot, volume.snapshot_owner.unwrap_or(spec.cluster))
-            }
-            _ => (ResourceKind::Volume, spec.cluster),
-        };
-        let owned = |id: &str| {
-            let source = self.resources.get(id);
-            source
-                .filter(|item| item.cluster == source_owner && item.kind == source_kind)
-                .ok_or_else(|| missing(id))
-        };
-
-        let has_same_token =
-            |item: &&CloudResource| item.cluster == spec.cluster && item.client_token == spec.client_token;
-        let existing = self.resources.values().find(has_same_token);
-        let mut resource = match (existing, &spec.id) {
-            (Some(existing), _) => existing.clone(),
-            (None, Some(id)) => return Err(missing(id)),
-            (None, None) => {
-                let (source, zone) = match &spec.desired {
-                    DesiredResource::Network => (None, String::new()),
-                    DesiredResource::Volume(volume) => (volume.snapshot_id.as_deref(), volume.zone.clone()),
-                    DesiredResource::Snapshot { volume_id, .. } => (Some(volume_id.as_str()), String::new()),
-                };
-                CloudResource {
-                    kind: spec.desired.kind(),
-                    id: format!("r-{:04}", self.created_count + 1),
-                    cluster: spec.cluster,
-                    client_token: spec.client_token.clone(),
-                    state: ResourceState::Ready,
-                    message: String::new(),
-                    created_at: Timestamp::now(),
-                    size_bytes: source.map(owned).transpose()?.map_or(0, |source| source.size_bytes),
-                    zone,
-                    attachment: None,
-                }
-            }
-        };
-
-        if let DesiredResource::Volume(volume) = &spec.desired {
-            resource.size_bytes = resource.size_bytes.max(volume.size_bytes);
-            let attach = |id: &String| {
-                let machine = self
-                    .machines
-                    .get(id)
-                    .filter(|item| item.cluster == spec.cluster && item.zone == resource.zone);
-                let device_path = Some(format!("/dev/{}", resource.id));
-                machine
-                    .map(|_| VolumeAttachment { machine_id: id.clone(), device_path })
-                    .ok_or_else(|| missing(id))
-            };
-            resource.attachment = volume.attached_to.as_ref().map(attach).transpose()?;
-        }
-
-        if self.resources.insert(resource.id.clone(), resource.clone()).is_none() {
-            self.created_count += 1;
-        }
-        Ok(resource)
     }
 }
