@@ -65,6 +65,9 @@ pub enum LedgerResource {
         zone: String,
         /// True if the reclaim policy is `Retain`. It is recorded because a cluster can be deleted without its objects.
         retain: bool,
+        /// `None` until the controller has seen the volume's claim.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        owner: Option<Box<VolumeOwner>>,
     },
     /// If it has a VolumeSnapshotContent, the entry's token is the UID of that.
     Snapshot {
@@ -76,6 +79,14 @@ pub enum LedgerResource {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         origin: Option<Box<SnapshotOrigin>>,
     },
+}
+
+/// The claim that last had a volume. It is recorded because a last snapshot can be taken after its namespace is gone.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct VolumeOwner {
+    pub claim_uid: String,
+    pub namespace_uid: String,
 }
 
 /// The facts with which a restore finds a snapshot and makes a volume from it. `tenant-restore` reads their JSON.
@@ -90,6 +101,38 @@ pub struct SnapshotOrigin {
     pub is_block: bool,
     /// True once a volume can be created from the snapshot. A failure is a condition of the claim.
     pub is_ready: bool,
+    /// `None` for requested and last snapshots, and for those that release 0.2.0 has written.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub set: Option<SnapshotSet>,
+    /// The UID of the namespace that the claim was in. Empty if that is not known.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub namespace_uid: String,
+}
+
+/// The snapshots that are taken, retried and deleted together. Each member has this record, and the same `created_at`.
+///
+/// A set is usable if `size` members are ready and none is being deleted. A pending member is never ready.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct SnapshotSet {
+    /// Each attempt has another one.
+    pub id: String,
+    pub size: usize,
+    pub consistency: SetConsistency,
+    /// The reason why the set is `Separate`, and the remedy.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub cause: String,
+}
+
+/// Tells whether the members of a [`SnapshotSet`] have their data from the same moment.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum SetConsistency {
+    /// The leader that takes the set does not know yet. Another leader deletes the set.
+    Pending,
+    OneMoment,
+    /// A pod may have written between two of the snapshots.
+    Separate,
 }
 
 /// The reason for which a snapshot was taken. Only a requested one has Kubernetes objects.
@@ -235,6 +278,10 @@ impl LedgerEntry {
     pub fn snapshot_origin(&self) -> Option<&SnapshotOrigin> {
         let LedgerResource::Snapshot { origin, .. } = &self.resource else { return None };
         origin.as_deref()
+    }
+    /// Returns `None` for other resources than the members of a set.
+    pub fn snapshot_set(&self) -> Option<&SnapshotSet> {
+        self.snapshot_origin()?.set.as_ref()
     }
     /// Returns the drain of a machine's node, if one has started.
     pub fn drain(&self) -> Option<&NodeDrain> {

@@ -42,7 +42,8 @@ pub use boot_logs::{BootLogError, MachineBootLog};
 pub use drain::needs_eviction;
 pub use ledger::{
     BalancerSettings, CloudLedger, DeletedResource, DrainStage, LedgerEntry, LedgerError, LedgerPhase,
-    LedgerResource, MachineMaintenance, MachinePlacement, NodeDrain, SnapshotOrigin, SnapshotReason,
+    LedgerResource, MachineMaintenance, MachinePlacement, NodeDrain, SetConsistency, SnapshotOrigin,
+    SnapshotReason, SnapshotSet, VolumeOwner,
 };
 pub use machines::{CancellableScaleDown, LocalVolume, pool_reference};
 pub use metrics::{CloudMetrics, LabeledCounter};

@@ -28,12 +28,20 @@ pub struct VolumeSnapshotSettings {
     /// back. The default is true, except in forks and in clusters from before release 0.3.0.
     #[schema(value_type = Option<bool>)]
     pub before_deletion: bool,
+    /// True if a pod with several volumes may be paused for up to 15 seconds, so that their snapshots are from one
+    /// moment. That happens only where the provider cannot snapshot them together. The default is true.
+    pub pause_writes: Option<bool>,
 }
 
 impl VolumeSnapshotSettings {
     /// Returns the retention that is in effect.
     pub fn retention(&self) -> Duration {
         Duration::from_secs(self.retention_seconds.unwrap_or(DEFAULT_RETENTION_SECONDS).into())
+    }
+
+    /// Returns the value of `pause_writes` that is in effect.
+    pub fn may_pause_writes(&self) -> bool {
+        self.pause_writes.unwrap_or(true)
     }
 }
 
@@ -56,6 +64,9 @@ pub struct VolumeCopy {
     pub snapshot_id: Option<String>,
     /// The reason why the snapshot is not ready, if it has failed.
     pub problem: Option<String>,
+    /// True if the user accepts snapshots of one pod's volumes that are not from one moment.
+    #[serde(default)]
+    pub allow_inconsistent: bool,
 }
 
 /// The unfinished copies in which a cluster takes part.

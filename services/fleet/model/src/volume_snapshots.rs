@@ -58,8 +58,10 @@ impl crate::ClusterQuery for VolumeCopyQuery {
 pub enum CopyProgress {
     /// The cluster works on it. `problem` is the last failure, which is retried.
     Pending { problem: Option<String> },
-    /// The source has the snapshot.
+    /// The source has the snapshot, and all others of its set.
     SnapshotReady { id: String },
+    /// The source has given up on a set from one moment, and the copy does not allow another. `reason` has the remedy.
+    NotFromOneMoment { reason: String },
     /// The source has neither the snapshot nor the volume.
     VolumeGone,
     /// The fork's claim has its volume, or no longer needs one.
@@ -82,8 +84,12 @@ mod tests {
             (None, Some(3599), false),
             (None, Some(u32::MAX), false),
         ] {
-            let settings =
-                VolumeSnapshotSettings { interval_seconds, retention_seconds, before_deletion: true };
+            let settings = VolumeSnapshotSettings {
+                interval_seconds,
+                retention_seconds,
+                before_deletion: true,
+                pause_writes: None,
+            };
             let is_valid = validate(&settings).is_empty() && check_snapshot_count(&settings).is_ok();
             assert_eq!(is_valid, expected, "{settings:?}");
         }

@@ -281,6 +281,8 @@ impl VolumeController {
             zone: resting_spec(volume).zone,
             is_block: str_at(&object, "spec.volumeMode") == "Block",
             is_ready: false,
+            set: None,
+            namespace_uid: String::new(),
         })
     }
 

@@ -133,7 +133,7 @@ impl VolumeController {
                 let (provider, zone) = self.choose_zone(selected, &class)?;
                 let retain = str_at(&class, "reclaimPolicy") == "Retain";
                 let claim = format!("{}/{}", claim.namespace(), claim.name());
-                let resource = LedgerResource::Volume { claim, size_bytes, zone, retain };
+                let resource = LedgerResource::Volume { claim, size_bytes, zone, retain, owner: None };
                 LedgerEntry {
                     token,
                     provider,

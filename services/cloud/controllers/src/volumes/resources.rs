@@ -205,7 +205,7 @@ impl VolumeController {
                 let owner = UNKNOWN_OWNER.to_owned();
                 let resource = match kind {
                     ResourceKind::Volume => {
-                        LedgerResource::Volume { claim: owner, size_bytes, zone, retain: true }
+                        LedgerResource::Volume { claim: owner, size_bytes, zone, retain: true, owner: None }
                     }
                     _ => LedgerResource::Snapshot { snapshot: owner, size_bytes, retain: true, origin: None },
                 };

@@ -92,6 +92,7 @@ impl VolumeController {
                         size_bytes,
                         zone: source.zone,
                         retain: claim.annotation(PREVIOUS_POLICY) == Some("Retain"),
+                        owner: None,
                     },
                     phase: LedgerPhase::Intended,
                     created_at: self.context.now(),

@@ -16,8 +16,12 @@ fn snapshots(cluster: &TestCluster) -> Vec<String> {
 }
 
 fn set_schedule(cluster: &TestCluster, interval_seconds: Option<u32>, before_deletion: bool) {
-    let settings =
-        VolumeSnapshotSettings { interval_seconds, retention_seconds: Some(7200), before_deletion };
+    let settings = VolumeSnapshotSettings {
+        interval_seconds,
+        retention_seconds: Some(7200),
+        before_deletion,
+        pause_writes: None,
+    };
     cluster.desired.send_modify(|desired| desired.volume_snapshots = settings);
 }
 
@@ -190,6 +194,7 @@ async fn a_fork_creates_a_volume_only_from_a_granted_snapshot() {
         snapshot_token: Some("fork-1".to_owned()),
         snapshot_id: None,
         problem: None,
+        allow_inconsistent: false,
     };
     source.desired.send_modify(|desired| desired.volume_copies.outgoing = vec![copy.clone()]);
     run_for(&source, 5).await;

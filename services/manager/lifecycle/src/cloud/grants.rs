@@ -352,6 +352,7 @@ mod tests {
             snapshot_token: None,
             snapshot_id: snapshot_id.map(str::to_owned),
             problem: None,
+            allow_inconsistent: false,
         };
         let copies = vec![copy("aws", Some("snap-1")), copy("aws", None), copy("other", Some("snap-2"))];
         let fork = ClusterId::generate();

@@ -55,6 +55,7 @@ pub fn plan(source: ClusterId, fork: ClusterId, volumes: &[PreviewVolume]) -> Ve
             snapshot_token: volume.snapshot_id.is_none().then(|| format!("fork-{fork}-{index}")),
             snapshot_id: volume.snapshot_id.as_deref().map(shorten),
             problem: None,
+            allow_inconsistent: false,
         }
     };
     volumes.iter().take(MAX_COPIES).enumerate().map(to_copy).collect()
@@ -227,7 +228,9 @@ fn record_snapshot(copy: &mut VolumeCopy, snapshot: &CopyProgress) {
         CopyProgress::Pending { problem } => {
             (None, problem.as_deref().map(|problem| copy.problem.clone().unwrap_or_else(|| shorten(problem))))
         }
-        CopyProgress::VolumeGone | CopyProgress::Finished => (None, None),
+        CopyProgress::NotFromOneMoment { .. } | CopyProgress::VolumeGone | CopyProgress::Finished => {
+            (None, None)
+        }
     };
 }
 
