@@ -1,5 +1,5 @@
-//! Pod rules that several components must agree on: resource totals, the QoS class, sidecars and toleration
-//! matching.
+//! Pod rules that several components must agree on: resource totals, the QoS class, sidecars, toleration
+//! matching, and the protocol in [`write_pause`].
 //!
 //! The API server and the controllers hold objects as JSON, while the scheduler and the node use
 //! `k8s-openapi` types. Each rule is written once, against a borrowed view of either form, so that no caller
@@ -31,6 +31,7 @@ mod pod;
 mod qos;
 mod resources;
 mod tolerations;
+pub mod write_pause;
 
 pub use pod::{ContainerRole, ContainerView, PodView, RequirementsView, ResourceListView, is_sidecar};
 pub use qos::QosClass;

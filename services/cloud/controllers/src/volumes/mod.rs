@@ -16,6 +16,7 @@ mod claims;
 mod handover;
 mod install;
 mod objects;
+mod pause;
 mod resources;
 mod restored;
 mod snapshot_deletion;
