@@ -1,0 +1,44 @@
+//! The rules that every copy of a cluster's objects obeys. A *copy* is what a fork, a restore, an undelete, an import or
+//! a load writes.
+//!
+//! A copy does not act a second time, and it can be deployed again. Start with [`CopyKind::rules`], the table of the
+//! differences between the five kinds. Each other module has the rules of one subject, as functions of one object. They
+//! read the object's `apiVersion` and `kind`, accept any JSON, and change nothing when they are applied again.
+//!
+//! ```
+//! use api_copy::{CopyKind, SUSPENDED_LABEL, suspend_work};
+//! use api_machinery::Document;
+//!
+//! let cron_job = serde_json::json!({"apiVersion": "batch/v1", "kind": "CronJob"});
+//! let mut cron_job = Document::from_value(cron_job).unwrap();
+//!
+//! assert!(!suspend_work(&mut cron_job, CopyKind::Restore.rules()));
+//! assert!(suspend_work(&mut cron_job, CopyKind::Import.rules()));
+//! assert_eq!(cron_job.label(SUSPENDED_LABEL), Some("true"));
+//! ```
+//!
+//! Not here: reading and writing objects, and the rules that need a cluster's store or its API (`tenant-restore` and
+//! `client-transfer`).
+
+mod kind;
+mod locks;
+mod marks;
+mod object;
+mod state;
+mod storage;
+mod tokens;
+mod webhooks;
+mod work;
+
+pub use kind::{Consent, CopyKind, CopyRules};
+pub use locks::{LEADER_ANNOTATION, ReleasedLock, release_lock};
+pub use marks::{
+    AWAITS_WEBHOOK_GATE, EMPTY_VOLUME_GATE, HELD_LABEL, Hold, SHARED_VOLUME_ANNOTATION, SUSPENDED_LABEL,
+    gate_workload,
+};
+pub use object::{api_group, built_in_kind, is_built_in_group, pod_spec, pod_spec_path};
+pub use state::{SNAPSHOT_MIRROR_LABEL, is_declared, is_runtime_state, is_snapshot_mirror};
+pub use storage::{hold_claim, is_reserved, protect_source, reserve_volume, share_volume};
+pub use tokens::{is_automatic_token, is_join_token, is_token_secret, renew_token};
+pub use webhooks::{ServiceName, admission_webhooks, called_services, required_services, selects};
+pub use work::{has_finished, is_active, is_unfinished_work, suspend_work};

@@ -1,0 +1,96 @@
+//! Keeps a copy from binding or deleting what its source still uses.
+
+use api_machinery::Document;
+use serde_json::json;
+
+use crate::kind::CopyRules;
+use crate::marks::{Hold, SHARED_VOLUME_ANNOTATION};
+use crate::object::{ANNOTATIONS, api_group, built_in_kind, remove_key, set_key};
+
+const CLAIM_UID: &str = "spec.claimRef.uid";
+const DELETION_POLICY: &str = "spec.deletionPolicy";
+
+/// The UID in the `claimRef` of a reserved volume in a fork. No claim has it.
+const RESERVED_IN_STORE: &str = "00000000-0000-0000-0000-000000000000";
+/// The same in an export or an import, where the volume is bound once its source has handed it over.
+const AWAITING_HANDOVER: &str = "awaiting-handover";
+
+/// The API groups of volume snapshots, group snapshots and buckets.
+const STORAGE_GROUPS: [&str; 3] =
+    ["snapshot.storage.k8s.io", "groupsnapshot.storage.k8s.io", "objectstorage.k8s.io"];
+
+/// The operators that delete a cloud resource with its object, unless the object has an annotation: the end of their API
+/// groups, the annotation and its value. These are AWS Controllers for Kubernetes, and Google's Config Connector.
+const RETAINING_ANNOTATIONS: [(&str, &str, &str); 2] = [
+    (".services.k8s.aws", "services.k8s.aws/deletion-policy", "retain"),
+    (".cnrm.cloud.google.com", "cnrm.cloud.google.com/deletion-policy", "abandon"),
+];
+
+/// Changes `object` so that deleting it leaves the storage or the cloud resource behind it, which the source still uses.
+/// Returns true if `object` is of such a kind.
+pub fn protect_source(object: &mut Document) -> bool {
+    let group = api_group(object);
+    let annotation = RETAINING_ANNOTATIONS.into_iter().find(|(suffix, ..)| group.ends_with(suffix));
+    let has_policy = object.get(DELETION_POLICY).is_some();
+
+    if built_in_kind(object) == "PersistentVolume" {
+        object.set("spec.persistentVolumeReclaimPolicy", "Retain");
+    } else if has_policy && STORAGE_GROUPS.contains(&group) {
+        object.set(DELETION_POLICY, "Retain");
+    } else if has_policy && object.get("spec.forProvider").is_some() {
+        // A managed resource of Crossplane. Its providers have groups of their own.
+        object.set(DELETION_POLICY, "Orphan");
+    } else if let Some((_, key, value)) = annotation {
+        set_key(object, ANNOTATIONS, key, value);
+    } else {
+        return false;
+    }
+    true
+}
+
+/// Makes a PersistentVolume refer to a claim's UID that no claim has, so that nothing binds to it, and labels it.
+///
+/// Leaving the volume out would be less safe. The next `helm upgrade` would create it again, and its claim would bind to
+/// the source's storage.
+pub fn reserve_volume(volume: &mut Document, rules: CopyRules) {
+    let (uid, placeholder) = match rules.writes_to_store {
+        true => (RESERVED_IN_STORE, json!({"namespace": "kube-system", "name": "reserved-by-fork"})),
+        false => (AWAITING_HANDOVER, json!({"namespace": "default", "name": AWAITING_HANDOVER})),
+    };
+    volume.set_default("spec.claimRef", placeholder);
+    volume.set(CLAIM_UID, uid);
+    if rules.writes_to_store {
+        volume.set("status", json!({"phase": "Released"}));
+    }
+
+    // The source may be a fork that shares the volume.
+    remove_key(volume, ANNOTATIONS, SHARED_VOLUME_ANNOTATION);
+    Hold::SharedVolume.mark(volume);
+}
+
+/// Returns true for a volume that any kind of copy has reserved.
+pub fn is_reserved(volume: &Document) -> bool {
+    matches!(volume.get_str(CLAIM_UID), Some(RESERVED_IN_STORE | AWAITING_HANDOVER))
+}
+
+/// Records the user's consent that the copy uses a volume's storage too. It ends a reservation that the source had.
+pub fn share_volume(volume: &mut Document) {
+    if is_reserved(volume) {
+        match volume.get_str("spec.claimRef.name") {
+            Some("reserved-by-fork" | AWAITING_HANDOVER) => volume.remove("spec.claimRef"),
+            _ => volume.remove(CLAIM_UID),
+        };
+    }
+
+    set_key(volume, ANNOTATIONS, SHARED_VOLUME_ANNOTATION, "true");
+    Hold::SharedVolume.unmark(volume);
+}
+
+/// Unbinds and labels a claim whose volume is reserved or lost. A claim that names its volume gets no other one.
+pub fn hold_claim(claim: &mut Document, hold: Hold, rules: CopyRules) {
+    remove_key(claim, ANNOTATIONS, "pv.kubernetes.io/bind-completed");
+    if rules.writes_to_store {
+        claim.set("status", json!({"phase": "Pending"}));
+    }
+    hold.mark(claim);
+}

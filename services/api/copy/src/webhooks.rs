@@ -1,0 +1,68 @@
+//! Finds the servers that an object makes the API server call: admission and conversion webhooks, and aggregated APIs.
+
+use api_machinery::Document;
+use api_machinery::json::{items, text};
+use serde_json::Value;
+
+use crate::object::{built_in_kind, is_built_in_group};
+
+/// Identifies a Service.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct ServiceName {
+    pub namespace: String,
+    pub name: String,
+}
+
+impl ServiceName {
+    /// Reads the `service` of a webhook's `clientConfig` or of an APIService. Returns `None` if there is none.
+    pub fn from_reference(reference: &Value) -> Option<ServiceName> {
+        reference.is_object().then(|| ServiceName {
+            namespace: text(&reference["namespace"]).to_owned(),
+            name: text(&reference["name"]).to_owned(),
+        })
+    }
+}
+
+/// Returns the admission webhooks of a configuration, and none for other kinds.
+pub fn admission_webhooks(object: &Document) -> &[Value] {
+    match built_in_kind(object) {
+        "MutatingWebhookConfiguration" | "ValidatingWebhookConfiguration" => object.get_array("webhooks"),
+        _ => &[],
+    }
+}
+
+/// Returns the Services that the API server calls because of `object`.
+pub fn called_services(object: &Document) -> Vec<ServiceName> {
+    let references: Vec<&Value> = match built_in_kind(object) {
+        "APIService" => object.get("spec.service").into_iter().collect(),
+        "CustomResourceDefinition" => {
+            object.get("spec.conversion.webhook.clientConfig.service").into_iter().collect()
+        }
+        _ => admission_webhooks(object).iter().map(|webhook| &webhook["clientConfig"]["service"]).collect(),
+    };
+    references.into_iter().filter_map(ServiceName::from_reference).collect()
+}
+
+/// Returns the Services without which `object` breaks its cluster. An unavailable aggregated API fails discovery and
+/// keeps namespaces from being deleted. A webhook that matches built-in resources can even block its own server's pods.
+pub fn required_services(object: &Document) -> Vec<ServiceName> {
+    if built_in_kind(object) == "APIService" {
+        return called_services(object);
+    }
+
+    let matches_built_in = |rule: &Value| {
+        items(&rule["apiGroups"]).iter().map(text).any(|group| group == "*" || is_built_in_group(group))
+    };
+    admission_webhooks(object)
+        .iter()
+        .filter(|webhook| webhook["failurePolicy"] != "Ignore")
+        .filter(|webhook| items(&webhook["rules"]).iter().any(matches_built_in))
+        .filter_map(|webhook| ServiceName::from_reference(&webhook["clientConfig"]["service"]))
+        .collect()
+}
+
+/// Returns true if a Service with this `spec.selector` leads to the pods with these labels.
+pub fn selects(selector: &Value, labels: &Value) -> bool {
+    let selector = selector.as_object().filter(|selector| !selector.is_empty());
+    selector.is_some_and(|selector| selector.iter().all(|(key, value)| labels[key] == *value))
+}

@@ -1,0 +1,72 @@
+//! Suspends the work that must not be done twice: Jobs, pods that run to completion, and CronJobs.
+//!
+//! Not here: custom resources that start work, such as workflows. Only their operators know how to suspend them.
+
+use api_machinery::Document;
+use api_machinery::json::text;
+use serde_json::Value;
+
+use crate::kind::CopyRules;
+use crate::marks::{SUSPENDED_LABEL, add_gate};
+use crate::object::{LABELS, built_in_kind, set_key};
+
+/// Returns true for a Job whose outcome is decided, and for a pod that has ended.
+pub fn has_finished(object: &Document) -> bool {
+    let is_final = |condition: &Value| {
+        condition["status"] == "True"
+            && matches!(
+                text(&condition["type"]),
+                "Complete" | "Failed" | "SuccessCriteriaMet" | "FailureTarget"
+            )
+    };
+
+    match built_in_kind(object) {
+        "Job" => object.get_array("status.conditions").iter().any(is_final),
+        "Pod" => matches!(object.get_str("status.phase"), Some("Succeeded" | "Failed")),
+        _ => false,
+    }
+}
+
+/// Returns true unless the workload has `spec.suspend` or is being deleted.
+pub fn is_active(workload: &Document) -> bool {
+    workload.get("spec.suspend") != Some(&Value::Bool(true)) && !workload.is_deleting()
+}
+
+/// Returns true for a Job, or a pod that is not restarted once it has succeeded, that has not finished.
+pub fn is_unfinished_work(object: &Document) -> bool {
+    let is_one_off = match built_in_kind(object) {
+        "Job" => true,
+        "Pod" => matches!(object.get_str("spec.restartPolicy"), Some("Never" | "OnFailure")),
+        _ => false,
+    };
+    is_one_off && !has_finished(object)
+}
+
+/// Suspends and labels `object`, if it is unfinished work, or a CronJob and `rules` say so. Returns true if it did.
+///
+/// A Job or a CronJob that is suspended already gets no label, so that resuming the copy does not start it.
+pub fn suspend_work(object: &mut Document, rules: CopyRules) -> bool {
+    if !is_active(object) {
+        return false;
+    }
+
+    match built_in_kind(object) {
+        "CronJob" if rules.suspends_cron_jobs => object.set("spec.suspend", true),
+        "Job" if is_unfinished_work(object) => {
+            object.set("spec.suspend", true);
+            // The copy has none of the Job's pods, and its `activeDeadlineSeconds` count from when it is resumed.
+            for path in ["status.active", "status.ready", "status.terminating", "status.startTime"] {
+                object.remove(path);
+            }
+        }
+        "Pod" if is_unfinished_work(object) => {
+            // A pod that names its node does not pass the scheduler.
+            object.remove("spec.nodeName");
+            add_gate(object, "spec", SUSPENDED_LABEL);
+        }
+        _ => return false,
+    }
+
+    set_key(object, LABELS, SUSPENDED_LABEL, "true");
+    true
+}
