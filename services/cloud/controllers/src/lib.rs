@@ -39,6 +39,7 @@ mod services;
 mod volumes;
 
 pub use boot_logs::{BootLogError, MachineBootLog};
+pub use drain::BlockingBudgets;
 pub use drain::needs_eviction;
 pub use ledger::{
     BalancerSettings, CloudLedger, DeletedResource, DrainStage, LedgerEntry, LedgerError, LedgerPhase,

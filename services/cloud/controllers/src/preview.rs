@@ -11,7 +11,7 @@ use cloud_interface::Taint;
 use serde_json::Value;
 use tenant_client::ListOptions;
 
-use crate::drain::needs_eviction;
+use crate::drain::{BlockingBudgets, RemainingCapacity, blocking_budgets, needs_eviction};
 use crate::ledger::LedgerEntry;
 use crate::machines::{self, LocalVolume};
 use crate::model::NodePoolSpec;
@@ -41,6 +41,7 @@ pub struct MachineDisruption {
     /// `namespace/name` of the evicted pods that no controller would create again.
     pub unmanaged_pods: Vec<String>,
     pub local_volumes: Vec<LocalVolume>,
+    pub budgets: BlockingBudgets,
 }
 
 /// Returns the consequences of `change`. It reads the pods and the volumes at most twice, and writes nothing.
@@ -57,6 +58,7 @@ pub(crate) async fn preview(
 
     let mut evicted_pods = 0;
     let mut unmanaged_pods = Vec::new();
+    let mut drained_pods = Vec::new();
     for pod in context.api.list(&PODS, ListOptions::default()).await?.items {
         tokio::task::consume_budget().await;
         base_fair_cpu::yield_if_overdue().await;
@@ -72,12 +74,50 @@ pub(crate) async fn preview(
             let namespace = pod.header.namespace.as_deref().unwrap_or_default();
             unmanaged_pods.push(format!("{namespace}/{}", pod.header.name));
         }
+        // An eviction by a taint ignores budgets.
+        if leaving.contains(node.as_str()) {
+            drained_pods.push(pod);
+        }
     }
+
+    let budgets = match change {
+        // The deletion of a cluster drains no node.
+        ProposedChange::DeleteAllMachines => BlockingBudgets::default(),
+        _ => {
+            let capacity = remaining_capacity(context, change, &deleted);
+            blocking_budgets(&context.api, &drained_pods, &capacity).await?
+        }
+    };
 
     let mut local_volumes = machines::volumes_with_data(context).await?;
     local_volumes.retain(|volume| volume.nodes.iter().any(|node| leaving.contains(node.as_str())));
     local_volumes.sort_by(|left, right| left.claim.cmp(&right.claim));
-    Ok(MachineDisruption { replaced, deleted, held, evicted_pods, unmanaged_pods, local_volumes })
+    Ok(MachineDisruption { replaced, deleted, held, evicted_pods, unmanaged_pods, local_volumes, budgets })
+}
+
+/// The node of a replaced machine stands for its successor.
+fn remaining_capacity(
+    context: &CloudContext,
+    change: &ProposedChange,
+    deleted: &[String],
+) -> RemainingCapacity {
+    let shrinking_pool = match change {
+        ProposedChange::UpdatePool(pool) => Some(pool.id),
+        ProposedChange::DeletePool(id) => Some(*id),
+        ProposedChange::DeleteMachine(_) | ProposedChange::DeleteAllMachines => None,
+    };
+    let deleted: BTreeSet<&String> = deleted.iter().collect();
+
+    context.with_inputs(|observed, _| {
+        let staying =
+            observed.nodes.values().filter(|node| !node.unschedulable && !deleted.contains(&node.name));
+        let mut others =
+            observed.pools.iter().filter(|pool| Some(pool.id) != shrinking_pool && !pool.deleting);
+        RemainingCapacity {
+            nodes: staying.cloned().collect(),
+            may_grow: others.any(|pool| pool.config.autoscaling.is_some()),
+        }
+    })
 }
 
 async fn leaving_machines(

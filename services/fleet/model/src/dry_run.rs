@@ -158,6 +158,10 @@ pub struct DisruptionReport {
     pub pods_evicted: u32,
     /// The evicted pods that no controller would create again.
     pub unmanaged_pods: ObjectTally,
+    /// The disruption budgets that allow no eviction of a drained pod now.
+    pub budgets_refusing: ObjectTally,
+    /// The budgets that will refuse the last evictions, because the first pods cannot start on another node.
+    pub budgets_without_replacements: ObjectTally,
     pub local_volumes: ObjectTally,
     pub load_balancers: ObjectTally,
     /// The cloud volumes and snapshots that a purge deletes.

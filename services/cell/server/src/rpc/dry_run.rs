@@ -79,6 +79,8 @@ async fn examine(hosted: &HostedCluster, query: DisruptionQuery) -> Result<Disru
         machines_held: tally(&disruption.held),
         pods_evicted: u32::try_from(disruption.evicted_pods).unwrap_or(u32::MAX),
         unmanaged_pods: tally(&disruption.unmanaged_pods),
+        budgets_refusing: tally(&disruption.budgets.refusing),
+        budgets_without_replacements: tally(&disruption.budgets.without_replacements),
         ..report
     })
 }
@@ -111,9 +113,9 @@ fn add_cloud_resources(space: &KeySpace, report: &mut DisruptionReport) {
     }
 }
 
-fn tally(names: &[String]) -> ObjectTally {
+fn tally<'a>(names: impl IntoIterator<Item = &'a String>) -> ObjectTally {
     let mut tally = ObjectTally::default();
-    names.iter().for_each(|name| tally.add(name, 0));
+    names.into_iter().for_each(|name| tally.add(name, 0));
     tally
 }
 

@@ -6,6 +6,7 @@
 //!
 //! Not here: whether a machine needs a drain (`pools`), and the provider calls after it (`machines`).
 
+mod budgets;
 mod objects;
 mod plan;
 mod replicas;
@@ -18,6 +19,8 @@ use api_reconcile::EventText;
 use serde_json::{Value, json};
 use tenant_client::PatchRequest;
 
+pub use self::budgets::BlockingBudgets;
+pub(crate) use self::budgets::{RemainingCapacity, blocking_budgets};
 pub use self::objects::needs_eviction;
 pub(crate) use self::objects::{claim_names, release_pods};
 pub(crate) use self::plan::FINAL_GRACE_PERIOD;

@@ -15,7 +15,7 @@ use crate::parse::parse_each;
 use crate::runner::{CloudContext, PERSISTENT_VOLUMES, PODS};
 use crate::scaling::{NodeContents, NodeLoad};
 
-const BUDGETS: Gvr = Gvr::new("policy", "v1", "poddisruptionbudgets");
+pub(crate) const BUDGETS: Gvr = Gvr::new("policy", "v1", "poddisruptionbudgets");
 
 /// The ends of the keys by which a volume's affinity names nodes. CSI drivers for local disks have keys of their own,
 /// such as `topology.topolvm.io/node` and `openebs.io/nodename`.

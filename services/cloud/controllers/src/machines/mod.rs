@@ -23,7 +23,7 @@ use cloud_interface::{ClientToken, CloudError, ProviderDescription};
 use rand::RngExt;
 
 pub use self::contents::LocalVolume;
-pub(crate) use self::contents::{local_volumes, read as read_contents, volumes_with_data};
+pub(crate) use self::contents::{BUDGETS, local_volumes, read as read_contents, volumes_with_data};
 pub(crate) use self::decisions::reconcile_pools;
 pub(crate) use self::steps::reconcile_machine;
 use crate::history::PoolError;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use api_machinery::{Gvr, Status};
 use base_ids::NodePoolId;
-use cloud_controllers::{MachinePhase, MachineStatus};
+use cloud_controllers::{MachinePhase, MachineStatus, ProposedChange};
 use cloud_interface::fake::ProviderCall;
 use cloud_interface::{CapacityType, Machine, MachineAction, MachineRequest, MachineState};
 use serde_json::{Value, json};
@@ -489,4 +489,37 @@ async fn a_full_pod_range_is_named_and_causes_no_churn() {
     cluster.desired.send_modify(|desired| desired.pools[0].config.max_unavailable = Some(1));
     run_for(&cluster, 60).await;
     assert_eq!(machines.iter().filter(|machine| exists(&cluster, machine)).count(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_preview_names_the_budgets_that_will_block_the_drain() {
+    // Each row has the change, the evictions that each budget allows, and the budgets of both kinds that block it.
+    for (change, allowed, expected) in [
+        ("one machine", &[1][..], (0, 0)),
+        ("one machine", &[0][..], (1, 0)),
+        ("one machine", &[1, 1][..], (2, 0)),
+        ("pool", &[1][..], (0, 1)),
+        ("pool", &[2][..], (0, 0)),
+        ("cluster", &[0][..], (0, 0)),
+    ] {
+        let (cluster, machines) = with_pool(2, "Cluster").await;
+        put_replica(&cluster, "a", &machines[0].name, 2);
+        put_replica(&cluster, "b", &machines[1].name, 2);
+        for (number, allowed) in allowed.iter().enumerate() {
+            let metadata = json!({"name": format!("budget-{number}"), "namespace": "default"});
+            let status = json!({"disruptionsAllowed": allowed});
+            cluster
+                .api
+                .put(&BUDGETS, json!({"metadata": metadata, "spec": {"selector": {}}, "status": status}));
+        }
+
+        let proposed = match change {
+            "one machine" => ProposedChange::DeleteMachine(machines[0].name.clone()),
+            "pool" => ProposedChange::DeletePool(cluster.status().pools[0].id),
+            _ => ProposedChange::DeleteAllMachines,
+        };
+        let budgets = cluster.control.preview(&proposed).await.unwrap().budgets;
+        let actual = (budgets.refusing.len(), budgets.without_replacements.len());
+        assert_eq!(actual, expected, "{change} with {allowed:?}");
+    }
 }

@@ -295,6 +295,29 @@ impl ImpactBuilder {
             }
             _ => self.node_contents(inspection),
         }
+        self.blocked_drain(inspection, &after.config, false);
+    }
+
+    /// Describes the disruption budgets for which a drain will wait. With `has_successor`, the evicted pods get a machine
+    /// that the report does not know about.
+    fn blocked_drain(&mut self, inspection: &Inspection, config: &NodePoolConfig, has_successor: bool) {
+        let Ok(report) = inspection else { return };
+        let sentences_before = self.impact.messages.len();
+        self.objects(&report.budgets_refusing, "disruption budget", "will block the drain from its start");
+        if !has_successor {
+            let fate = "will block the drain, because the evicted pods cannot start on another node";
+            self.objects(&report.budgets_without_replacements, "disruption budget", fate);
+        }
+        if self.impact.messages.len() == sentences_before {
+            return;
+        }
+
+        self.warn(match config.drain_timeout_seconds {
+            Some(seconds) => format!("After the pool's drain timeout of {seconds} s, those pods are stopped anyway."),
+            None => "The drain evicts the other pods, and then waits without a time limit. To avoid that, first add \
+                     nodes or replicas, relax the budget, or set the pool's drain timeout."
+                .to_owned(),
+        });
     }
 
     fn held_machines(&mut self, machines: &ObjectTally) {
@@ -339,6 +362,7 @@ impl ImpactBuilder {
         if machines.count > 0 {
             self.deleted_machines(machines);
             self.node_contents(inspection);
+            self.blocked_drain(inspection, &pool.config, false);
         }
     }
 
@@ -365,6 +389,7 @@ impl ImpactBuilder {
             }
             _ => self.node_contents(inspection),
         }
+        self.blocked_drain(inspection, &pool.config, action == MachineAction::Replace);
 
         let is_surplus = fleet_model::has_held_surplus(&pool.conditions) && machine_count([pool]) > pool.size;
         if action == MachineAction::Remove && pool.config.autoscaling.is_none() && !is_surplus {
@@ -514,6 +539,36 @@ mod tests {
             let mut builder = ImpactBuilder::new(Timestamp::UNIX_EPOCH, may_name_objects);
             builder.objects(&tally, "disk", "will go");
             assert_eq!(builder.finish().messages, [expected]);
+        }
+    }
+
+    #[test]
+    fn a_blocked_drain_is_described_with_its_end() {
+        let mut report = DisruptionReport::default();
+        report.budgets_without_replacements.add("shop/db", 0);
+        let inspection = Ok(report);
+        let budget = "1 disruption budget will block the drain, because the evicted pods cannot start on another node: \
+                      shop/db.";
+
+        for (drain_timeout_seconds, has_successor, expected) in [
+            (
+                None,
+                false,
+                vec![budget, "The drain evicts the other pods, and then waits without a time limit."],
+            ),
+            (Some(60), false, vec![budget, "After the pool's drain timeout of 60 s"]),
+            (None, true, vec![]),
+        ] {
+            let config = NodePoolConfig { drain_timeout_seconds, ..NodePoolConfig::default() };
+            let mut builder = ImpactBuilder::new(Timestamp::UNIX_EPOCH, true);
+            builder.blocked_drain(&inspection, &config, has_successor);
+
+            let actual = builder.finish().messages;
+            assert_eq!(actual.len(), expected.len(), "{actual:?}");
+            assert!(
+                actual.iter().zip(expected).all(|(message, start)| message.starts_with(start)),
+                "{actual:?}"
+            );
         }
     }
 
