@@ -60,7 +60,7 @@ pub(crate) async fn preview(
             let kind = RestoreKind::Undelete { collection: root.collection, name: root.name };
             (kind, hosted.group().space().clone(), past_state)
         }
-        PreviewAction::Fork { point, may_raise_quota } => {
+        PreviewAction::Fork { point, may_raise_quota, .. } => {
             let past_state = backups.read(&job, id, hosted, to_restore_point(point)).await?;
             let empty = Arc::new(KeySpace::new(KeySpaceLimits::DEFAULT));
             (RestoreKind::Fork { source: id, may_raise_quota }, empty, past_state)
@@ -124,6 +124,7 @@ fn describe(plan: RestorePlan, past_state: &RestoredState) -> RestorePreview {
         warnings: plan.warnings.into_iter().map(to_warning).collect(),
         volumes: plan.volumes.into_iter().map(to_preview_volume).collect(),
         currency: None,
+        pools: Vec::new(),
         changes: Vec::new(),
         blocked: Vec::new(),
         blocked_count: 0,
@@ -142,6 +143,7 @@ fn to_preview_volume(volume: PlannedVolume) -> PreviewVolume {
         is_block,
         snapshot_id,
         snapshot_time,
+        target_zone: None,
         hourly_cost: None,
     }
 }

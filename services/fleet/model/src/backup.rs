@@ -10,6 +10,7 @@ use utoipa::ToSchema;
 
 use crate::Cluster;
 use crate::confinement::Confinement;
+use crate::fork_pools::{PoolRequest, PreviewPool};
 
 /// Selects a state in a cluster's backup. Its text form is `latest`, a revision, or an RFC 3339 time.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -236,6 +237,9 @@ pub struct RestorePreview {
     /// Number of workloads that would not start, including those that `blocked` leaves out.
     #[serde(default)]
     pub blocked_count: u64,
+    /// The node pools that a fork with `nodes` gets.
+    #[serde(default)]
+    pub pools: Vec<PreviewPool>,
 }
 
 /// One write of a restore, an undelete or a fork.
@@ -284,6 +288,9 @@ pub struct PreviewVolume {
     pub provider: String,
     /// The zone of that volume.
     pub zone: String,
+    /// The zone of a fork's copy. Absent in a restore, whose new volume is in `zone`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub target_zone: Option<String>,
     pub size_bytes: u64,
     /// True if the claim's `volumeMode` is `Block`.
     pub is_block: bool,
@@ -326,9 +333,21 @@ pub struct RestorePreviewQuery {
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum PreviewAction {
-    Restore { point: RestoreTarget, with_rbac: bool },
-    Undelete { resource: String, namespace: Option<String>, name: String },
-    Fork { point: RestoreTarget, may_raise_quota: bool },
+    Restore {
+        point: RestoreTarget,
+        with_rbac: bool,
+    },
+    Undelete {
+        resource: String,
+        namespace: Option<String>,
+        name: String,
+    },
+    Fork {
+        point: RestoreTarget,
+        may_raise_quota: bool,
+        #[serde(default)]
+        machines: PoolRequest,
+    },
 }
 
 impl crate::ClusterQuery for RestorePreviewQuery {
@@ -384,7 +403,8 @@ pub struct CreateFork {
     /// they come from the latest snapshots before the point, and the request is refused if a volume has none.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub with_volumes: bool,
-    /// Create a node pool with this many machines, like the source's first one and in the zone of the copies.
+    /// Give the fork the node pools and zones that its pods need, with at least this many machines in all. Each pool
+    /// is like one of the source. With 0, the pools have no machines.
     #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "crate::whole_number")]
     #[schema(maximum = 1000)]
     pub nodes: Option<u32>,
@@ -461,11 +481,16 @@ impl CreateFork {
 pub struct Fork {
     pub cluster: Cluster,
     pub point: RestorePoint,
+    /// The ID of the operation that ends when the fork has its objects and volumes, and its machines have joined. It
+    /// can be absent until the operator has finalized the upgrade from release 0.2.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>, format = "uuid")]
+    pub operation: Option<OperationId>,
     /// The ID of the operation that copies the volumes, if there are any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>, format = "uuid")]
     pub volumes_operation: Option<OperationId>,
-    /// The ID of the operation that creates the node pool, while it runs.
+    /// The ID of an operation that ends when the machines have joined, while it runs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>, format = "uuid")]
     pub nodes_operation: Option<OperationId>,

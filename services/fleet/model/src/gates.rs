@@ -14,6 +14,8 @@ pub enum Gate {
     MoveBackups,
     /// A cell of release 0.2.0 lets a cluster without `restrict_cloud_resources` use more than was recorded for it.
     RestrictedCloudResources,
+    /// A manager of release 0.2.0 never ends the operation `cluster.fork`.
+    ForkOperation,
 }
 
 impl FleetSettings {

@@ -36,6 +36,7 @@ pub mod dry_run;
 pub mod enrollment;
 pub mod fleet;
 pub mod fleet_key;
+pub mod fork_pools;
 pub mod gates;
 pub mod health;
 pub mod history;

@@ -35,6 +35,9 @@ pub enum OperationKind {
     ClusterRollback,
     #[serde(rename = "cluster.restore")]
     ClusterRestore,
+    /// Ends when a fork has its objects and volumes, and its machines have joined.
+    #[serde(rename = "cluster.fork")]
+    ClusterFork,
     /// Gives a fork its copies of the source's volumes.
     #[serde(rename = "volumes.copy")]
     VolumesCopy,
@@ -70,6 +73,7 @@ impl OperationKind {
         OperationKind::ClusterRehearse,
         OperationKind::ClusterRollback,
         OperationKind::ClusterRestore,
+        OperationKind::ClusterFork,
         OperationKind::VolumesCopy,
         OperationKind::NodePoolCreate,
         OperationKind::NodePoolResize,
@@ -91,6 +95,7 @@ impl OperationKind {
             OperationKind::ClusterRehearse => "cluster.rehearse",
             OperationKind::ClusterRollback => "cluster.rollback",
             OperationKind::ClusterRestore => "cluster.restore",
+            OperationKind::ClusterFork => "cluster.fork",
             OperationKind::VolumesCopy => "volumes.copy",
             OperationKind::NodePoolCreate => "nodepool.create",
             OperationKind::NodePoolResize => "nodepool.resize",

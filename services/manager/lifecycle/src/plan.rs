@@ -191,7 +191,7 @@ pub fn cancel(kind: OperationKind, state: OperationState) -> CancelAction {
         | OperationKind::ClusterRollback
         | OperationKind::VolumesCopy
         | OperationKind::ClusterRestore => CancelAction::Refuse("this operation cannot be canceled"),
-        OperationKind::ClusterCreate => CancelAction::DeleteCluster,
+        OperationKind::ClusterCreate | OperationKind::ClusterFork => CancelAction::DeleteCluster,
         OperationKind::NodePoolCreate => CancelAction::DeletePool,
         OperationKind::NodePoolResize => CancelAction::ResizeBack,
         OperationKind::NodePoolUpdate => CancelAction::Refuse("change the node pool's settings back instead"),

@@ -104,6 +104,7 @@ fn describe(operation: &Operation) -> String {
         OperationKind::ClusterRehearse => "Rehearsing an upgrade with cluster",
         OperationKind::ClusterRollback => "Rolling back cluster",
         OperationKind::ClusterRestore => "Restoring cluster",
+        OperationKind::ClusterFork => "Creating fork",
         OperationKind::VolumesCopy => "Copying volumes into cluster",
         OperationKind::NodePoolCreate => "Creating node pool",
         OperationKind::NodePoolResize => "Resizing node pool",

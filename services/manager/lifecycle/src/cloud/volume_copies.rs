@@ -278,6 +278,7 @@ mod tests {
             volume_id: format!("vol-{claim}"),
             provider: "aws".to_owned(),
             zone: zone.to_owned(),
+            target_zone: None,
             size_bytes: 1 << 30,
             is_block: false,
             snapshot_id: snapshot_id.map(str::to_owned),

@@ -11,6 +11,7 @@ const TITLES: Record<OperationKind, string> = {
   "cluster.rehearse": "Rehearsing an upgrade",
   "cluster.rollback": "Rolling back the upgrade",
   "cluster.restore": "Restoring",
+  "cluster.fork": "Creating the fork",
   "volumes.copy": "Copying the volumes to",
   "nodepool.create": "Creating the node pool",
   "nodepool.resize": "Resizing the node pool",
