@@ -13,7 +13,9 @@ use aws_credential_types::provider::error::CredentialsError;
 use aws_credential_types::provider::{ProvideCredentials, SharedCredentialsProvider, future};
 use aws_sdk_ec2::config::retry::RetryPartition;
 use base_ids::ClusterId;
-use cloud_interface::{AssumedRole, CloudError, CloudLoadBalancer, CloudResource, Machine, ResourceKind};
+use cloud_interface::{
+    AssumedRole, ClientToken, CloudError, CloudLoadBalancer, CloudResource, Machine, ResourceKind,
+};
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 
@@ -21,6 +23,7 @@ use crate::budget::{self, with_reserve};
 use crate::cache::{CONSISTENCY_DELAY, ExpiringMap, SharedListing};
 use crate::errors::SdkResultExt;
 use crate::networks::ClusterNetwork;
+use crate::snapshot_sets::REPEAT_REQUEST_AFTER;
 use crate::{ATTEMPT_TIMEOUT, AwsConfig};
 
 /// Maximum number of roles whose clients are kept. The least recently used one is dropped, and rebuilt on demand.
@@ -43,6 +46,8 @@ pub(crate) struct Account {
     pub new_vpcs: ExpiringMap<String, ()>,
     /// The IDs of the volumes that this process has handed over, and that AWS may still list with their tags.
     pub handed_over: ExpiringMap<String, ()>,
+    /// The members of snapshot sets that this process has requested, and that AWS may not list yet.
+    pub requested_members: ExpiringMap<(ClusterId, ClientToken), ()>,
     /// The zones of a list of subnets. The empty list stands for the region.
     pub zones: ExpiringMap<Vec<String>, Vec<String>>,
 }
@@ -79,6 +84,7 @@ impl Account {
             volumes: SharedListing::new(interval),
             snapshots: SharedListing::new(interval),
             handed_over: ExpiringMap::new(CONSISTENCY_DELAY),
+            requested_members: ExpiringMap::new(REPEAT_REQUEST_AFTER),
             verified_networks: ExpiringMap::new(NETWORK_LIFETIME),
             new_vpcs: ExpiringMap::new(CONSISTENCY_DELAY),
             zones: ExpiringMap::new(NETWORK_LIFETIME),

@@ -26,6 +26,7 @@ mod networks;
 mod ownership;
 mod permissions;
 mod security_groups;
+mod snapshot_sets;
 mod volumes;
 mod vpcs;
 
@@ -47,7 +48,7 @@ use base_ids::ClusterId;
 use cloud_interface::{
     AccountCheck, CallScope, ClientToken, CloudError, CloudLoadBalancer, CloudProvider, CloudResource,
     InventoryItem, LoadBalancerSpec, Machine, MachineSpec, ProviderCapabilities, ProviderDescription,
-    ResourceKind, ResourceSpec, ResourceTags, SharedCloud,
+    ResourceKind, ResourceSpec, ResourceTags, SharedCloud, SnapshotSetSpec,
 };
 use cloud_program::{RefusedAccount, TokenLocks};
 use futures::future::BoxFuture;
@@ -299,6 +300,14 @@ impl CloudProvider for AwsProvider {
         let resource = self.account.listing(kind).write(spec.cluster, call).await?;
         self.account.listing(kind).record(spec.cluster, &resource.id, Some(resource.clone()));
         Ok(resource)
+    }
+    async fn ensure_snapshot_set(&self, spec: &SnapshotSetSpec) -> Result<Vec<CloudResource>, CloudError> {
+        let call = charged_to(self.scope.organization, false, self.ensure_set(spec));
+        let snapshots = self.account.snapshots.write(spec.cluster, call).await?;
+        for snapshot in &snapshots {
+            self.account.snapshots.record(spec.cluster, &snapshot.id, Some(snapshot.clone()));
+        }
+        Ok(snapshots)
     }
     async fn list_resources(
         &self,

@@ -128,6 +128,9 @@ pub fn iam_policy(is_for_operator: bool) -> Value {
     let services = ["elasticloadbalancing.amazonaws.com", "spot.amazonaws.com"];
     let mut statements = vec![
         allow("MachinesAndVolumes", EC2, EC2_ACTIONS),
+        // The provider works without this action, so the check does not probe it. EC2 authorizes it for the instance,
+        // each volume and each new snapshot, and its tags as `CreateTags`.
+        json!({"Sid": "SnapshotSets", "Effect": "Allow", "Action": "ec2:CreateSnapshots", "Resource": "*"}),
         allow("Vpcs", EC2, VPC_ACTIONS),
         allow("LoadBalancers", ELB, ELB_ACTIONS),
         json!({

@@ -3,6 +3,8 @@
 //! Each call reads one resource and starts at most one change of its attachment, and the caller repeats it. Nothing
 //! reads a volume that is at rest. The root disks of instances have the cluster's tags too, so the resources of this
 //! module also carry [`STORAGE_TAG`].
+//!
+//! Not here: snapshots of several volumes at one moment (`snapshot_sets`).
 
 use std::time::Duration;
 
@@ -13,17 +15,18 @@ use aws_sdk_ec2::types::{
 use base_clock::Timestamp;
 use base_ids::ClusterId;
 use cloud_interface::{
-    CloudError, CloudResource, DesiredResource, ResourceKind, ResourceSpec, ResourceState, VolumeAttachment,
-    VolumeSpec,
+    CloudError, CloudResource, DesiredResource, ResourceKind, ResourceSpec, ResourceState, ResourceTags,
+    VolumeAttachment, VolumeSpec,
 };
 use sha2::{Digest, Sha256};
 
 use crate::errors::{SdkResultExt, error_code};
 use crate::machines::{from_tags, tag_filter, timestamp_from_aws};
+use crate::snapshot_sets::token_of;
 use crate::{AwsProvider, names};
 
-const STORAGE_TAG: &str = "roadstead:storage";
-const RETAIN_TAG: &str = "roadstead-retain";
+pub(crate) const STORAGE_TAG: &str = "roadstead:storage";
+pub(crate) const RETAIN_TAG: &str = "roadstead-retain";
 
 /// The types that cost no more than their size. Provisioned IOPS and throughput are not metered, so a tenant could
 /// otherwise spend any amount in the operator's account.
@@ -33,13 +36,16 @@ const METERED_TYPES: [&str; 4] = ["gp3", "gp2", "st1", "sc1"];
 const STUCK_AFTER: Duration = Duration::from_secs(300);
 
 /// A volume or a snapshot, and whether its tags say that it is retained.
-type TaggedResource = (CloudResource, bool);
+pub(crate) type TaggedResource = (CloudResource, bool);
 
 impl AwsProvider {
     pub(crate) async fn ensure_storage(&self, spec: &ResourceSpec) -> Result<CloudResource, CloudError> {
         let _guard = self.locks.lock(spec.cluster, spec.client_token.as_str()).await;
         let filter = tag_filter(names::TOKEN, spec.client_token.as_str());
-        let found = self.find_storage(spec.cluster, spec.desired.kind(), Some(filter)).await?;
+        let mut found = self.find_storage(spec.cluster, spec.desired.kind(), Some(filter)).await?;
+        if found.is_empty() && spec.desired.kind() == ResourceKind::Snapshot {
+            found.extend(Box::pin(self.find_untagged_member(spec)).await?);
+        }
         let found = found.into_iter().find(|(item, _)| spec.id.as_ref().is_none_or(|id| *id == item.id));
         let Some((mut resource, is_retained)) = found else {
             return match &spec.id {
@@ -102,19 +108,15 @@ impl AwsProvider {
         id: &str,
     ) -> Result<(), CloudError> {
         let _guard = self.locks.lock_name(format!("storage {id}")).await;
+        if kind == ResourceKind::Snapshot {
+            return Box::pin(self.delete_snapshot(cluster, id)).await;
+        }
         if !self.has_storage(cluster, kind, id).await? {
             return Ok(());
         }
-        let context = format!("failed to delete {id}");
-        if kind == ResourceKind::Volume {
-            return match self.ec2.delete_volume().volume_id(id).send().await {
-                Err(error) if error_code(&error) == "InvalidVolume.NotFound" => Ok(()),
-                result => result.or_cloud_error(&context).map(drop),
-            };
-        }
-        match self.ec2.delete_snapshot().snapshot_id(id).send().await {
-            Err(error) if error_code(&error) == "InvalidSnapshot.NotFound" => Ok(()),
-            result => result.or_cloud_error(&context).map(drop),
+        match self.ec2.delete_volume().volume_id(id).send().await {
+            Err(error) if error_code(&error) == "InvalidVolume.NotFound" => Ok(()),
+            result => result.or_cloud_error(&format!("failed to delete {id}")).map(drop),
         }
     }
 
@@ -199,6 +201,14 @@ impl AwsProvider {
         Ok(self.list_storage(cluster, kind).await?.iter().any(|item| item.id == id))
     }
 
+    /// Returns the filters that select the cluster's volumes or snapshots, together with `filter`.
+    pub(crate) fn storage_filters(&self, cluster: ClusterId, filter: Option<Filter>) -> Option<Vec<Filter>> {
+        let mut filters =
+            vec![tag_filter(names::CLUSTER, &cluster.to_string()), tag_filter(STORAGE_TAG, "true")];
+        filters.extend(filter);
+        self.in_fleet(filters)
+    }
+
     /// Returns the cluster's volumes or snapshots, oldest first.
     async fn find_storage(
         &self,
@@ -206,12 +216,9 @@ impl AwsProvider {
         kind: ResourceKind,
         filter: Option<Filter>,
     ) -> Result<Vec<TaggedResource>, CloudError> {
-        let mut filters =
-            vec![tag_filter(names::CLUSTER, &cluster.to_string()), tag_filter(STORAGE_TAG, "true")];
-        filters.extend(filter);
-        let filters = self.in_fleet(filters);
         let mut found: Vec<TaggedResource> = Vec::new();
         if kind == ResourceKind::Volume {
+            let filters = self.storage_filters(cluster, filter);
             let mut pages = self.ec2.describe_volumes().set_filters(filters).into_paginator().send();
             while let Some(page) = pages.next().await {
                 let page = page.or_cloud_error("failed to list volumes")?;
@@ -219,12 +226,8 @@ impl AwsProvider {
                     .extend(page.volumes().iter().filter_map(|volume| from_volume(volume, self.clock.now())));
             }
         } else {
-            let request = self.ec2.describe_snapshots().owner_ids("self").set_filters(filters);
-            let mut pages = request.into_paginator().send();
-            while let Some(page) = pages.next().await {
-                let page = page.or_cloud_error("failed to list snapshots")?;
-                found.extend(page.snapshots().iter().filter_map(from_snapshot));
-            }
+            let snapshots = self.find_snapshots(cluster, filter).await?;
+            found.extend(snapshots.iter().filter_map(from_snapshot));
         }
         found.retain(|(item, _)| !self.was_handed_over(&item.id));
         found.sort_by_key(|(item, _)| item.created_at);
@@ -440,8 +443,7 @@ fn to_bytes(gib: Option<i32>) -> u64 {
 }
 
 /// Returns a ready resource without size and zone, or `None` if its tags were edited by hand.
-fn from_owner_tags(kind: ResourceKind, id: &str, tags: &[Tag]) -> Option<TaggedResource> {
-    let tags = from_tags(tags);
+fn from_owner_tags(kind: ResourceKind, id: &str, tags: &ResourceTags) -> Option<TaggedResource> {
     let resource = CloudResource {
         kind,
         id: id.to_owned(),
@@ -459,7 +461,7 @@ fn from_owner_tags(kind: ResourceKind, id: &str, tags: &[Tag]) -> Option<TaggedR
 
 fn from_volume(volume: &Volume, now: Timestamp) -> Option<TaggedResource> {
     let (mut resource, is_retained) =
-        from_owner_tags(ResourceKind::Volume, volume.volume_id()?, volume.tags())?;
+        from_owner_tags(ResourceKind::Volume, volume.volume_id()?, &from_tags(volume.tags()))?;
     resource.state = match volume.state()? {
         VolumeState::Available | VolumeState::InUse => ResourceState::Ready,
         VolumeState::Deleted => return None,
@@ -492,9 +494,11 @@ fn from_volume(volume: &Volume, now: Timestamp) -> Option<TaggedResource> {
     Some((resource, is_retained))
 }
 
-fn from_snapshot(snapshot: &Snapshot) -> Option<TaggedResource> {
+pub(crate) fn from_snapshot(snapshot: &Snapshot) -> Option<TaggedResource> {
+    let mut tags = from_tags(snapshot.tags());
+    tags.insert(names::TOKEN.to_owned(), token_of(snapshot)?.to_owned());
     let (mut resource, is_retained) =
-        from_owner_tags(ResourceKind::Snapshot, snapshot.snapshot_id()?, snapshot.tags())?;
+        from_owner_tags(ResourceKind::Snapshot, snapshot.snapshot_id()?, &tags)?;
     resource.state = match snapshot.state()? {
         SnapshotState::Completed => ResourceState::Ready,
         SnapshotState::Error => ResourceState::Failed,
