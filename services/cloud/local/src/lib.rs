@@ -31,7 +31,7 @@ use base_ids::ClusterId;
 use base_net::tasks::TaskGroup;
 use cloud_interface::{
     CloudError, CloudLoadBalancer, CloudProvider, CloudResource, LoadBalancerSpec, Machine, MachineSpec,
-    MachineType, ProviderCapabilities, ProviderDescription, ResourceKind, ResourceSpec,
+    MachineType, ProviderCapabilities, ProviderDescription, ResourceKind, ResourceSpec, SnapshotSetSpec,
 };
 use futures::future::BoxFuture;
 use node_network::host::HostNetwork;
@@ -332,6 +332,9 @@ impl CloudProvider for LocalProvider {
             ResourceKind::Network => self.networks.ensure(spec.cluster),
             ResourceKind::Volume | ResourceKind::Snapshot => self.ensure_storage(spec).await,
         }
+    }
+    async fn ensure_snapshot_set(&self, spec: &SnapshotSetSpec) -> Result<Vec<CloudResource>, CloudError> {
+        self.ensure_set(spec).await
     }
     async fn list_resources(
         &self,

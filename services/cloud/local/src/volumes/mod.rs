@@ -7,30 +7,30 @@
 //! A resource exists only once it has its record, which is written after its data. The directory of a volume that is
 //! handed over moves to [`HANDED_OVER_DIR`].
 //!
-//! Not here: copying the data of a volume that is in use (`volume_copy`).
+//! Not here: creating a resource (`creation`), and copying the data of volumes that are in use (`volume_copy`).
+
+mod creation;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Output};
 use std::sync::Arc;
 
 use anyhow::{Context, Result, ensure};
 use base_clock::SharedClock;
 use base_ids::ClusterId;
 use cloud_interface::{
-    CloudError, CloudResource, DesiredResource, InventoryItem, Machine, ResourceKind, ResourceSpec,
-    ResourceState, VolumeAttachment, VolumeSpec,
+    ClientToken, CloudError, CloudResource, DesiredResource, InventoryItem, Machine, ResourceKind,
+    ResourceSpec, SnapshotSetSpec, VolumeAttachment, VolumeSpec,
 };
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use crate::{LocalProvider, resource_id, volume_copy};
+use crate::{LocalProvider, resource_id};
 
 const RECORD_FILE: &str = "record.json";
 const DATA_FILE: &str = "data.img";
-/// Exists beside an unfinished snapshot, and holds the ID of the volume that may be frozen for it.
-const FROZEN_FILE: &str = "frozen";
 /// It is beside the store's directory, so that no release of the provider lists or removes its contents.
 const HANDED_OVER_DIR: &str = "handed-over";
 
@@ -39,13 +39,14 @@ const MAX_VOLUMES: usize = 512;
 /// A deleted volume leaves its last snapshot for a week, so snapshots far outnumber volumes.
 const MAX_SNAPSHOTS: usize = 16_384;
 const MAX_VOLUME_BYTES: u64 = 1 << 40;
-/// A smaller ext4 file system has almost no room next to its journal.
-const MIN_VOLUME_BYTES: u64 = 16 << 20;
 
 #[derive(Serialize, Deserialize)]
 struct StorageRecord {
     resource: CloudResource,
     retain: bool,
+    /// The set with which a snapshot was made.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    set_token: Option<ClientToken>,
 }
 
 /// The open loop devices, by volume ID.
@@ -65,6 +66,12 @@ impl LocalProvider {
         let spec = spec.clone();
         let machines = self.machines()?.list(spec.cluster);
         self.with_volumes(move |store| store.ensure(&spec, &machines)).await
+    }
+
+    pub(crate) async fn ensure_set(&self, spec: &SnapshotSetSpec) -> Result<Vec<CloudResource>, CloudError> {
+        self.refuse_if_simulated()?;
+        let spec = spec.clone();
+        self.with_volumes(move |store| store.ensure_set(&spec)).await
     }
 
     pub(crate) async fn list_storage(
@@ -94,7 +101,7 @@ impl LocalProvider {
     }
 
     pub(crate) fn storage_inventory(&self) -> Vec<InventoryItem> {
-        let item = |StorageRecord { resource, retain }| InventoryItem {
+        let item = |StorageRecord { resource, retain, .. }| InventoryItem {
             kind: if resource.kind == ResourceKind::Volume { "volume" } else { "snapshot" }.to_owned(),
             id: resource.id,
             cluster: Some(resource.cluster),
@@ -187,8 +194,7 @@ impl VolumeStore {
     fn ensure(&self, spec: &ResourceSpec, machines: &[Machine]) -> Result<CloudResource> {
         let mut devices = self.devices.lock();
         let kind = spec.desired.kind();
-        let prefix = if kind == ResourceKind::Volume { "vol" } else { "snap" };
-        let id = resource_id(prefix, spec.cluster, &spec.client_token);
+        let id = storage_id(spec);
         if let DesiredResource::Volume(desired) = &spec.desired {
             ensure!(
                 desired.size_bytes <= MAX_VOLUME_BYTES,
@@ -214,105 +220,6 @@ impl VolumeStore {
 
         self.write(&record)?;
         Ok(record.resource)
-    }
-
-    fn create(&self, spec: &ResourceSpec, id: String) -> Result<StorageRecord> {
-        let (source, zone, retain) = match &spec.desired {
-            DesiredResource::Volume(volume) => {
-                if let Some(key) = volume.parameters.keys().next() {
-                    return Err(invalid(format!("the StorageClass parameter {key} is not supported")).into());
-                }
-                let owner = volume.snapshot_owner.unwrap_or(spec.cluster);
-                let source = volume.snapshot_id.as_deref().map(|id| (owner, ResourceKind::Snapshot, id));
-                (source, volume.zone.clone(), volume.retain)
-            }
-            DesiredResource::Snapshot { volume_id, retain } => {
-                (Some((spec.cluster, ResourceKind::Volume, volume_id.as_str())), String::new(), *retain)
-            }
-            DesiredResource::Network => return Err(invalid("a network is not storage".to_owned()).into()),
-        };
-
-        if let Some((owner, kind, source)) = source {
-            let is_owned = self.read_owned(owner, kind, source)?.is_some();
-            ensure!(is_owned, invalid(format!("the cluster has no volume or snapshot {source}")));
-        }
-        // The ID follows from the token, and two volumes must not share it.
-        ensure!(!self.handed_over_dir().join(&id).try_exists()?, CloudError::handed_over(&id));
-        let kind = spec.desired.kind();
-        let (max_count, noun) = if kind == ResourceKind::Volume {
-            (MAX_VOLUMES, "volumes")
-        } else {
-            (MAX_SNAPSHOTS, "snapshots")
-        };
-        let count = self.records()?.iter().filter(|record| record.resource.kind == kind).count();
-        let limit = format!("this provider supports at most {max_count} {noun}");
-        ensure!(count < max_count, CloudError::Exhausted(limit));
-
-        let dir = self.dir.join(&id);
-        let created = self.fill(&id, source.map(|(_, _, source)| source)).and_then(|size_bytes| {
-            let resource = CloudResource {
-                kind,
-                id,
-                cluster: spec.cluster,
-                client_token: spec.client_token.clone(),
-                state: ResourceState::Ready,
-                message: String::new(),
-                created_at: self.clock.now(),
-                size_bytes,
-                zone,
-                attachment: None,
-            };
-            let record = StorageRecord { resource, retain };
-            self.write(&record).map(|()| record)
-        });
-        // A partial copy may have filled the host's disk.
-        if created.is_err() {
-            self.discard(&dir)?;
-        }
-        created
-    }
-
-    /// Durably creates the data file of `id`, empty or as a copy of that of `source`. Returns its size.
-    fn fill(&self, id: &str, source: Option<&str>) -> Result<u64> {
-        let dir = self.dir.join(id);
-        base_files::ensure_private_dir(&dir)?;
-        let data = File::create_new(self.data(id))?;
-
-        match source {
-            Some(source) => {
-                let device = self.open_device(source)?;
-                let record_freeze = || fs::write(dir.join(FROZEN_FILE), source);
-                volume_copy::copy(&self.data(source), device.as_ref(), &data, record_freeze)?;
-            }
-            None => data.set_len(MIN_VOLUME_BYTES)?,
-        }
-        if dir.join(FROZEN_FILE).try_exists()? {
-            fs::remove_file(dir.join(FROZEN_FILE))?;
-        }
-
-        data.sync_all()?;
-        File::open(&self.dir)?.sync_all()?;
-        Ok(data.metadata()?.len())
-    }
-
-    /// Removes the directory of an unfinished creation or deletion, and thaws the volume that was being copied into it.
-    fn discard(&self, dir: &Path) -> Result<()> {
-        if let Some(source) = base_files::read_text(&dir.join(FROZEN_FILE))?
-            && let Some(device) = self.open_device(&source)?
-        {
-            volume_copy::thaw(&device, dir);
-        }
-        Ok(fs::remove_dir_all(dir)?)
-    }
-
-    /// Opens the volume's loop device, if it has one. A machine may still use it after a detachment has begun.
-    fn open_device(&self, id: &str) -> Result<Option<File>> {
-        let path = self.loop_device(id)?;
-        if path.is_empty() {
-            return Ok(None);
-        }
-        let device = File::open(&path)?;
-        Ok((self.loop_device(id)? == path).then_some(device))
     }
 
     fn expand(&self, devices: &LoopDevices, volume: &mut CloudResource, size_bytes: u64) -> Result<()> {
@@ -429,6 +336,11 @@ impl VolumeStore {
     }
 }
 
+fn storage_id(spec: &ResourceSpec) -> String {
+    let prefix = if spec.desired.kind() == ResourceKind::Volume { "vol" } else { "snap" };
+    resource_id(prefix, spec.cluster, &spec.client_token)
+}
+
 /// Reads the record of `id` below `dir`.
 fn read_record(dir: &Path, id: &str) -> Result<Option<StorageRecord>> {
     if id.is_empty() || !id.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-') {
@@ -449,7 +361,11 @@ fn remove_link(link: &Path) -> std::io::Result<()> {
 /// Runs a program and returns its trimmed output.
 pub(crate) fn run(command: &mut Command) -> Result<String> {
     let program = command.get_program().to_string_lossy().into_owned();
-    let output = command.env("PATH", node_network::search_path()).output();
+    check_output(&program, command.env("PATH", node_network::search_path()).output())
+}
+
+/// Returns the trimmed output of `program`, or its error output as an error.
+pub(crate) fn check_output(program: &str, output: std::io::Result<Output>) -> Result<String> {
     let output = output.with_context(|| format!("failed to run {program}"))?;
     ensure!(output.status.success(), "{program} failed: {}", String::from_utf8_lossy(&output.stderr).trim());
     Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
