@@ -143,6 +143,7 @@ fn to_preview_volume(volume: PlannedVolume) -> PreviewVolume {
         is_block,
         snapshot_id,
         snapshot_time,
+        is_consistent: true,
         target_zone: None,
         hourly_cost: None,
     }

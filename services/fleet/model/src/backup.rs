@@ -278,7 +278,7 @@ pub struct BlockedWorkload {
     pub message: String,
 }
 
-/// A claim that gets a new volume from a snapshot. The snapshot is crash-consistent for this volume only.
+/// A claim that gets a new volume from a snapshot.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct PreviewVolume {
     /// `NAMESPACE/NAME`
@@ -301,10 +301,18 @@ pub struct PreviewVolume {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>, format = "date-time")]
     pub snapshot_time: Option<Timestamp>,
+    /// False if the data is not from one moment with the other volumes of the claim's pods, which needs
+    /// `allow_inconsistent_volumes`. True if the fork takes a new snapshot, or if the cluster's cell runs release 0.2.0.
+    #[serde(default = "consistent_by_default")]
+    pub is_consistent: bool,
     /// The price of the new volume for an hour. Absent if the plan has none, or if the organization pays its cloud
     /// directly.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hourly_cost: Option<f64>,
+}
+
+fn consistent_by_default() -> bool {
+    true
 }
 
 /// Something that does not simply come back, or that happens a second time.

@@ -283,6 +283,7 @@ mod tests {
             is_block: false,
             snapshot_id: snapshot_id.map(str::to_owned),
             snapshot_time: None,
+            is_consistent: true,
             hourly_cost: None,
         }
     }
