@@ -3,6 +3,7 @@
 mod boot;
 mod fleet;
 mod scopes;
+mod snapshot_sets;
 mod support;
 
 use std::assert_matches;

@@ -15,7 +15,7 @@ use futures::future::LocalBoxFuture;
 
 use crate::CloudError;
 use crate::model::*;
-pub use crate::suite_volumes::{forked_volumes, handover, volumes};
+pub use crate::suite_volumes::{forked_volumes, handover, snapshot_sets, volumes};
 use crate::{DesiredResource, ResourceKind, ResourceSpec, ResourceState};
 
 /// The provider under test and the settings for testing it.

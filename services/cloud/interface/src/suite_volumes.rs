@@ -1,6 +1,7 @@
 //! The part of the conformance suite that tests volumes and snapshots.
 
 use std::assert_matches;
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use base_ids::ClusterId;
@@ -8,8 +9,8 @@ use futures::future::BoxFuture;
 
 use crate::suite::SuiteHarness;
 use crate::{
-    CloudError, CloudResource, DesiredResource, InventoryItem, MachineState, ResourceKind, ResourceSpec,
-    ResourceState, VolumeSpec,
+    CloudError, CloudResource, DesiredResource, InventoryItem, MAX_SNAPSHOT_SET_MEMBERS, Machine,
+    MachineState, ResourceKind, ResourceSpec, ResourceState, SnapshotSetMember, SnapshotSetSpec, VolumeSpec,
 };
 
 const GIB: u64 = 1 << 30;
@@ -21,18 +22,7 @@ pub fn volumes(harness: &SuiteHarness) -> BoxFuture<'_, ()> {
         assert!(cloud.describe().await.expect("describe").capabilities.volumes);
         let cluster = (harness.new_cluster)();
         let other = (harness.new_cluster)();
-        let machine = harness.machine(cluster, "suite-machine", "suite-disk");
-        let machine = cloud.create_machine(&machine).await.expect("create a machine");
-        let deadline = Instant::now() + harness.timeout;
-        while !cloud
-            .list_machines(cluster)
-            .await
-            .expect("list")
-            .iter()
-            .any(|item| item.state == MachineState::Running)
-        {
-            pause(deadline, "the machine runs").await;
-        }
+        let machine = start_machine(harness, cluster).await;
 
         let blank = VolumeSpec { size_bytes: GIB, zone: machine.zone.clone(), ..VolumeSpec::default() };
         let mut spec = request(cluster, "data", DesiredResource::Volume(blank.clone()));
@@ -84,17 +74,115 @@ pub fn volumes(harness: &SuiteHarness) -> BoxFuture<'_, ()> {
         let refusal = cloud.ensure_resource(&spec).await;
         assert_matches!(refusal, Err(CloudError::Invalid(_)), "a lost volume is not replaced");
 
-        cloud.delete_machine(cluster, &machine.id).await.expect("delete the machine");
-        let deadline = Instant::now() + harness.timeout;
-        while !cloud.list_machines(cluster).await.expect("list").is_empty() {
-            pause(deadline, "the machine disappears").await;
-        }
-        for network in cloud.list_resources(cluster, ResourceKind::Network).await.expect("list") {
-            while cloud.delete_resource(cluster, ResourceKind::Network, &network.id).await.is_err() {
-                pause(deadline, "the machine's network is deleted").await;
+        delete_machine(harness, &machine).await;
+    })
+}
+
+/// Tests all guarantees about snapshot sets, or that a provider without them creates nothing. That the data is from one
+/// moment can only be tested with a particular provider.
+pub fn snapshot_sets(harness: &SuiteHarness) -> BoxFuture<'_, ()> {
+    Box::pin(async move {
+        let cloud = &harness.cloud;
+        let description = cloud.describe().await.expect("describe");
+        let has_sets = description.capabilities.snapshot_sets;
+        let cluster = (harness.new_cluster)();
+        let zone = description.zones.first().expect("a zone").clone();
+        let detached = DesiredResource::Volume(VolumeSpec { size_bytes: GIB, zone, ..VolumeSpec::default() });
+        let data = settle(harness, &request(cluster, "data", detached.clone())).await;
+        let log = settle(harness, &request(cluster, "log", detached)).await;
+
+        let too_large = set_request(cluster, "large", &[&data; MAX_SNAPSHOT_SET_MEMBERS + 1]);
+        assert_matches!(ensure_set(harness, &too_large).await, Err(CloudError::Unsupported(_)));
+
+        // Any provider may refuse detached volumes. The members' tokens are then free for single snapshots.
+        let spec = set_request(cluster, "detached", &[&data, &log]);
+        match ensure_set(harness, &spec).await {
+            Ok(_) => assert!(has_sets, "the capability must be set"),
+            Err(error) => {
+                assert_matches!(error, CloudError::Unsupported(_));
+                assert_eq!(snapshot_ids(harness, cluster).await, BTreeSet::new());
             }
         }
+        for member in &spec.members {
+            delete(harness, &settle(harness, &spec.member_spec(member)).await).await;
+        }
+        assert_eq!(snapshot_ids(harness, cluster).await, BTreeSet::new());
+        for volume in [&data, &log] {
+            delete(harness, volume).await;
+        }
+
+        if has_sets {
+            sets_of_attached_volumes(harness).await;
+        }
     })
+}
+
+async fn sets_of_attached_volumes(harness: &SuiteHarness) {
+    let cloud = &harness.cloud;
+    let cluster = (harness.new_cluster)();
+    let other = (harness.new_cluster)();
+    let machine = start_machine(harness, cluster).await;
+    let of_size =
+        |gib: u64| VolumeSpec { size_bytes: gib * GIB, zone: machine.zone.clone(), ..VolumeSpec::default() };
+    let attached = |gib: u64| {
+        DesiredResource::Volume(VolumeSpec { attached_to: Some(machine.id.clone()), ..of_size(gib) })
+    };
+    let data = settle(harness, &request(cluster, "data", attached(1))).await;
+    let log = settle(harness, &request(cluster, "log", attached(2))).await;
+    let unrelated = settle(harness, &request(cluster, "unrelated", attached(3))).await;
+    let foreign = settle(harness, &request(other, "data", DesiredResource::Volume(of_size(1)))).await;
+
+    // The sizes show which volume each snapshot is of.
+    let spec = set_request(cluster, "set", &[&log, &data]);
+    let members = ensure_set(harness, &spec).await.expect("create a set");
+    let ids: Vec<String> = members.iter().map(|member| member.id.clone()).collect();
+    assert_eq!(ids.len(), 2);
+    for (index, volume) in [&log, &data].into_iter().enumerate() {
+        let snapshot = settle(harness, &spec.member_spec(&spec.members[index])).await;
+        assert_eq!((&snapshot.id, snapshot.size_bytes), (&ids[index], volume.size_bytes));
+        assert_eq!(members[index].client_token, spec.members[index].client_token);
+    }
+    let repeated = ensure_set(harness, &spec).await.expect("repeat the call");
+    assert_eq!(repeated.into_iter().map(|member| member.id).collect::<Vec<_>>(), ids);
+
+    for (case, refused) in [
+        ("another cluster's set", SnapshotSetSpec { cluster: other, ..spec.clone() }),
+        ("another cluster's volume", set_request(cluster, "mixed", &[&data, &foreign])),
+        ("one volume twice", set_request(cluster, "twice", &[&data, &data])),
+        ("no member", set_request(cluster, "empty", &[])),
+    ] {
+        let refusal = ensure_set(harness, &refused).await;
+        assert_matches!(refusal, Err(CloudError::Invalid(_)), "{case}");
+    }
+    assert_eq!(snapshot_ids(harness, other).await, BTreeSet::new());
+    assert_eq!(
+        snapshot_ids(harness, cluster).await,
+        BTreeSet::from_iter(ids.clone()),
+        "only the members exist"
+    );
+
+    let filled = VolumeSpec { snapshot_id: Some(ids[1].clone()), ..of_size(1) };
+    let restored = settle(harness, &request(cluster, "restored", DesiredResource::Volume(filled))).await;
+    delete(harness, &restored).await;
+
+    // Neither a single snapshot nor the rest of a set is ever returned as a set, or completed later.
+    let taken = set_request(cluster, "taken", &[&unrelated]);
+    let single = settle(harness, &taken.member_spec(&taken.members[0])).await;
+    delete(harness, &members[0]).await;
+    for refused in [&taken, &spec] {
+        assert_eq!(ensure_set(harness, refused).await, Err(refused.not_whole()));
+    }
+    assert_eq!(snapshot_ids(harness, cluster).await, BTreeSet::from([single.id.clone(), ids[1].clone()]));
+
+    for resource in [&single, &members[1], &foreign] {
+        delete(harness, resource).await;
+    }
+    for volume in [&data, &log, &unrelated] {
+        settle(harness, &request(cluster, volume.client_token.as_str(), DesiredResource::Volume(of_size(1))))
+            .await;
+        delete(harness, volume).await;
+    }
+    delete_machine(harness, &machine).await;
 }
 
 /// Tests all guarantees about a volume from another cluster's snapshot. Call a provider directly, because its gRPC server
@@ -216,6 +304,74 @@ pub fn handover(harness: &SuiteHarness) -> BoxFuture<'_, String> {
         cloud.hand_over_volume(cluster, &volume.id).await.expect("the volume still exists");
         volume.id
     })
+}
+
+/// Creates the cluster's only machine, and waits until it runs.
+async fn start_machine(harness: &SuiteHarness, cluster: ClusterId) -> Machine {
+    let cloud = &harness.cloud;
+    let machine = harness.machine(cluster, "suite-machine", "suite-disk");
+    let machine = cloud.create_machine(&machine).await.expect("create a machine");
+    let deadline = Instant::now() + harness.timeout;
+    while !cloud
+        .list_machines(cluster)
+        .await
+        .expect("list")
+        .iter()
+        .any(|item| item.state == MachineState::Running)
+    {
+        pause(deadline, "the machine runs").await;
+    }
+    machine
+}
+
+/// Deletes the cluster's only machine, and its network.
+async fn delete_machine(harness: &SuiteHarness, machine: &Machine) {
+    let cloud = &harness.cloud;
+    let cluster = machine.cluster;
+    cloud.delete_machine(cluster, &machine.id).await.expect("delete the machine");
+    let deadline = Instant::now() + harness.timeout;
+    while !cloud.list_machines(cluster).await.expect("list").is_empty() {
+        pause(deadline, "the machine disappears").await;
+    }
+    for network in cloud.list_resources(cluster, ResourceKind::Network).await.expect("list") {
+        while cloud.delete_resource(cluster, ResourceKind::Network, &network.id).await.is_err() {
+            pause(deadline, "the machine's network is deleted").await;
+        }
+    }
+}
+
+fn set_request(cluster: ClusterId, token: &str, volumes: &[&CloudResource]) -> SnapshotSetSpec {
+    let mut members = Vec::new();
+    for (index, volume) in volumes.iter().enumerate() {
+        members.push(SnapshotSetMember {
+            client_token: format!("{token}-{index}").parse().expect("a token of the suite"),
+            name: format!("suite/{token}"),
+            volume_id: volume.id.clone(),
+        });
+    }
+    let set_token = token.parse().expect("a token of the suite");
+    SnapshotSetSpec { cluster, set_token, tags: Default::default(), members }
+}
+
+/// Repeats the call until its outcome is certain.
+async fn ensure_set(
+    harness: &SuiteHarness,
+    spec: &SnapshotSetSpec,
+) -> Result<Vec<CloudResource>, CloudError> {
+    let deadline = Instant::now() + harness.timeout;
+    loop {
+        match harness.cloud.ensure_snapshot_set(spec).await {
+            Err(error) if !error.is_outcome_certain() => {
+                pause(deadline, &format!("this ends: {error}")).await
+            }
+            outcome => return outcome,
+        }
+    }
+}
+
+async fn snapshot_ids(harness: &SuiteHarness, cluster: ClusterId) -> BTreeSet<String> {
+    let listed = harness.cloud.list_resources(cluster, ResourceKind::Snapshot).await.expect("list");
+    listed.into_iter().map(|snapshot| snapshot.id).collect()
 }
 
 /// Deletes a resource, and waits until its cluster no longer lists it.

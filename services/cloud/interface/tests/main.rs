@@ -16,8 +16,8 @@ use cloud_interface::suite::{self, SuiteHarness};
 use cloud_interface::{
     ApplicationCredential, AssumedRole, CallScope, CloudAccess, CloudError, CloudProvider, ClusterClaim,
     ClusterGrant, DesiredResource, GrantPartition, InventoryItem, LoadBalancerTarget, ProviderIdentity,
-    RemoteProvider, ResourceKind, ResourceSpec, ServerIdentity, SharedCloud, TLS_NAME, VolumeSpec, in_scope,
-    partition_of, serve, watch_identity_file,
+    RemoteProvider, ResourceKind, ResourceSpec, ServerIdentity, SharedCloud, SnapshotSetMember,
+    SnapshotSetSpec, TLS_NAME, VolumeSpec, in_scope, partition_of, serve, watch_identity_file,
 };
 use parking_lot::Mutex;
 use tokio::net::TcpListener;
@@ -193,6 +193,17 @@ async fn try_every_call(cell: &RemoteProvider, cloud: SharedCloud, cluster: Clus
         tags: BTreeMap::new(),
         desired: DesiredResource::Volume(VolumeSpec::default()),
     };
+    let member = SnapshotSetMember {
+        client_token: "four".parse().unwrap(),
+        name: String::new(),
+        volume_id: "unknown".to_owned(),
+    };
+    let set = SnapshotSetSpec {
+        cluster,
+        set_token: "five".parse().unwrap(),
+        tags: BTreeMap::new(),
+        members: vec![member],
+    };
     let item = InventoryItem {
         kind: "volume".to_owned(),
         id: "unknown".to_owned(),
@@ -219,6 +230,11 @@ async fn try_every_call(cell: &RemoteProvider, cloud: SharedCloud, cluster: Clus
             cloud.list_balancers(cluster).await.map(drop),
             cloud.delete_balancer(cluster, "unknown").await,
             cloud.ensure_resource(&volume).await.map(drop),
+            cloud
+                .ensure_snapshot_set(&set)
+                .await
+                .map(drop)
+                .or_else(|error| if error == CloudError::no_volume("unknown") { Ok(()) } else { Err(error) }),
             cloud.list_resources(cluster, ResourceKind::Volume).await.map(drop),
             cloud.delete_resource(cluster, ResourceKind::Volume, "unknown").await,
             cloud.hand_over_volume(cluster, "unknown").await,
@@ -248,24 +264,24 @@ async fn a_shared_cell_may_act_only_for_the_clusters_that_it_hosts() {
     let blue = "blue".parse().unwrap();
 
     for (case, grant, expected) in [
-        ("its cluster", Some(hosted()), "yyyyyyyyyyyymmmmm"),
-        ("a cluster of other cells", Some(grant_for(FleetMemberId::generate())), "nnnnnnnnnnnnmmmmm"),
-        ("a cluster that has left the fleet", None, "nnnnnnnnnnnnmmmmm"),
+        ("its cluster", Some(hosted()), "yyyyyyyyyyyyymmmmm"),
+        ("a cluster of other cells", Some(grant_for(FleetMemberId::generate())), "nnnnnnnnnnnnnmmmmm"),
+        ("a cluster that has left the fleet", None, "nnnnnnnnnnnnnmmmmm"),
         (
             "a grant with an older account",
             Some(ClusterGrant { accounts_revision: 0, ..hosted() }),
-            "nnnnnnnnnnnnmmmmm",
+            "nnnnnnnnnnnnnmmmmm",
         ),
         (
             "a grant with a newer account",
             Some(ClusterGrant { accounts_revision: 2, ..hosted() }),
-            "yyyyyyyyyyyymmmmm",
+            "yyyyyyyyyyyyymmmmm",
         ),
-        ("a denied provider", Some(ClusterGrant { is_denied: true, ..hosted() }), "ydyyyydyydyymmmmm"),
+        ("a denied provider", Some(ClusterGrant { is_denied: true, ..hosted() }), "ydyyyydyyddyymmmmm"),
         (
             "an unlisted organization",
             Some(ClusterGrant { organization_name: blue, ..hosted() }),
-            "ydyyyyyyydyymmmmm",
+            "ydyyyyyyyddyymmmmm",
         ),
     ] {
         let cluster = ClusterId::generate();
@@ -298,13 +314,13 @@ async fn a_cell_cannot_choose_the_account_or_borrow_another_grant() {
     let disguises: [SharedCloud; 3] =
         [in_scope(&cell, &foreign_grant.scope), in_scope(&cell, &CallScope::default()), claiming(own)];
     for cloud in disguises {
-        assert_eq!(try_every_call(&served.cell, cloud.clone(), foreign).await, "ynnnnnnnnnnnmmmmm");
+        assert_eq!(try_every_call(&served.cell, cloud.clone(), foreign).await, "ynnnnnnnnnnnnmmmmm");
         assert_ne!(served.fake.last_scope(), foreign_grant.scope);
-        assert_eq!(try_every_call(&served.cell, cloud, own).await, "yyyyyyyyyyyymmmmm");
+        assert_eq!(try_every_call(&served.cell, cloud, own).await, "yyyyyyyyyyyyymmmmm");
         assert_eq!(served.fake.last_scope(), own_grant.scope);
     }
 
-    assert_eq!(try_every_call(&served.cell, claiming(foreign), own).await, "nyyyyyyyyyyymmmmm");
+    assert_eq!(try_every_call(&served.cell, claiming(foreign), own).await, "nyyyyyyyyyyyymmmmm");
     assert_eq!(served.fake.last_scope(), own_grant.scope);
 }
 
@@ -484,6 +500,20 @@ async fn fake_passes_volume_suite_over_grpc() {
     suite::volumes(&served.harness().await).await;
     assert!(served.fake.resources().is_empty());
     tasks.stop(std::time::Duration::from_secs(5)).await;
+}
+
+#[tokio::test]
+async fn fake_passes_the_suite_of_snapshot_sets_over_grpc_with_and_without_them() {
+    for has_sets in [true, false] {
+        let tasks = TaskGroup::new();
+        let (_, served) = ServedProvider::new(&tasks).await;
+        served.fake.offer_snapshot_sets(has_sets);
+        assert_eq!(served.cell.describe().await.unwrap().capabilities.snapshot_sets, has_sets);
+
+        suite::snapshot_sets(&served.harness().await).await;
+        assert!(served.fake.resources().is_empty());
+        tasks.stop(std::time::Duration::from_secs(5)).await;
+    }
 }
 
 #[tokio::test]

@@ -205,3 +205,30 @@ fn open_mount(device_number: u64) -> Option<File> {
     };
     fs::read_dir("/proc").ok()?.flatten().map(|entry| entry.path()).find_map(open_in)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_system_thaws_whenever_the_provider_disappears() {
+        // These functions take the place of the programs.
+        let script = format!("sync() {{ :; }}\nfsfreeze() {{ echo \"$1\" >&2; }}\n{FREEZE_SCRIPT}");
+
+        for (steps, expected) in [(0, ""), (1, ""), (2, "--freeze --unfreeze"), (3, "--freeze --unfreeze")] {
+            let (mut socket, script_socket) = UnixStream::pair().unwrap();
+            let mut command = Command::new("sh");
+            command.args(["-c", &script]).stdin(OwnedFd::from(script_socket)).stdout(Stdio::null());
+            let child = spawn(&mut command).unwrap();
+            for step in 0..steps {
+                let done = if step == 1 { socket.write_all(b"\n") } else { socket.read_exact(&mut [0]) };
+                done.unwrap();
+            }
+            drop(socket);
+
+            let output = String::from_utf8(child.wait_with_output().unwrap().stderr).unwrap();
+            let actual: Vec<&str> = output.lines().filter(|line| line.starts_with("--")).collect();
+            assert_eq!(actual.join(" "), expected, "after {steps} steps");
+        }
+    }
+}

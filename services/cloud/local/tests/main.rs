@@ -444,6 +444,7 @@ async fn machines_pass_conformance_suite_and_leave_nothing() {
     };
     suite::machines(&harness).await;
     suite::volumes(&harness).await;
+    suite::snapshot_sets(&harness).await;
     suite::forked_volumes(&harness).await;
     let handed_over = config.data_dir.join("handed-over").join(suite::handover(&harness).await);
     assert_eq!(std::fs::read_dir(config.data_dir.join("volumes")).unwrap().count(), 0);

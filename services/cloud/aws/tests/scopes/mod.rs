@@ -17,7 +17,7 @@ use cloud_interface::{
 use crate::support::{InjectedFault, MotoServer};
 use crate::{balancer, join, machine, volume};
 
-fn new_scope() -> CallScope {
+pub fn new_scope() -> CallScope {
     CallScope {
         fleet: Some(FleetId::generate()),
         organization: Some(OrgId::generate()),
@@ -25,18 +25,18 @@ fn new_scope() -> CallScope {
     }
 }
 
-async fn connect(config: AwsConfig) -> SharedCloud {
+pub async fn connect(config: AwsConfig) -> SharedCloud {
     Arc::new(AwsProvider::connect(config, SystemClock::shared()).await.expect("connect"))
 }
 
 /// Repeats the check until it completes. Moto creates an account at its first request, which can exceed the time limit.
-async fn completed_check(cloud: &SharedCloud) -> cloud_interface::AccountCheck {
+pub async fn completed_check(cloud: &SharedCloud) -> cloud_interface::AccountCheck {
     let check = async || Ok(cloud.check_account().await?);
     Wait::up_to(Duration::from_secs(120)).until_ok("the check completes", check).await.unwrap()
 }
 
 /// Returns a configuration with which each organization gets a VPC with two subnets.
-fn without_subnets(moto: &MotoServer) -> AwsConfig {
+pub fn without_subnets(moto: &MotoServer) -> AwsConfig {
     let zones = vec!["us-east-1a".to_owned(), "us-east-1b".to_owned()];
     AwsConfig { subnet_ids: Vec::new(), security_group_ids: Vec::new(), zones, ..moto.config() }
 }
@@ -53,6 +53,7 @@ async fn run_suite(config: AwsConfig, timeout: Duration) {
         suite::placement(&harness).await;
         suite::balancers(&harness).await;
         suite::volumes(&harness).await;
+        suite::snapshot_sets(&harness).await;
         suite::forked_volumes(&harness).await;
     });
     let outcome = futures::FutureExt::catch_unwind(std::panic::AssertUnwindSafe(run)).await;

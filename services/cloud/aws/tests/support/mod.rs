@@ -48,6 +48,8 @@ pub enum InjectedFault {
     HoldResponse,
     /// Responds to `DescribeInstances` as a replica of EC2 that has not seen any instance yet.
     NoInstances,
+    /// The same for `DescribeSnapshots`.
+    NoSnapshots,
     /// Forwards the request, and reports every attachment in the response as one that began years ago and has not ended.
     StuckAttachments,
 }
@@ -544,6 +546,9 @@ async fn proxy_request(State(proxy): State<FaultProxy>, request: Request) -> Res
         Some(InjectedFault::NoInstances) => {
             return "<DescribeInstancesResponse><reservationSet/></DescribeInstancesResponse>"
                 .into_response();
+        }
+        Some(InjectedFault::NoSnapshots) => {
+            return "<DescribeSnapshotsResponse><snapshotSet/></DescribeSnapshotsResponse>".into_response();
         }
         Some(InjectedFault::DropResponse | InjectedFault::HoldResponse | InjectedFault::StuckAttachments)
         | None => {}

@@ -1,4 +1,4 @@
-//! Tests the snapshots of a volume that is being written to.
+//! Tests the snapshots of volumes that are being written to.
 
 use std::assert_matches;
 use std::os::unix::fs::MetadataExt;
@@ -10,7 +10,11 @@ use base_ids::ClusterId;
 use base_net::tasks::TaskGroup;
 use base_poll::Wait;
 use cloud_interface::suite::SuiteHarness;
-use cloud_interface::{CloudError, CloudProvider, DesiredResource, ResourceKind, ResourceSpec, VolumeSpec};
+use cloud_interface::{
+    CloudError, CloudProvider, DesiredResource, ResourceKind, ResourceSpec, SnapshotSetMember,
+    SnapshotSetSpec, VolumeSpec,
+};
+use cloud_local::{LocalProvider, LocalProviderConfig};
 use node_network::host::{DEFAULT_RANGE, HostNetwork};
 use node_network::{RunId, run};
 use tokio::process::{Child, Command};
@@ -46,6 +50,45 @@ async fn writes_after(progress: &Path, count: usize) -> usize {
     wait.until("the writer goes on", read, |reported| *reported > count).await.unwrap()
 }
 
+/// Returns a new bridge, a configuration that uses it, and the program of a machine that does nothing.
+async fn prepare_host(data: &Path) -> (HostNetwork, LocalProviderConfig, PathBuf) {
+    assert!(is_root(), "this test mounts a loop device: run it as root");
+    let run_id = RunId::from_data_dir(data);
+    let bridge = HostNetwork::create(&run_id, DEFAULT_RANGE.parse().unwrap()).await.unwrap();
+    let script = data.join("machine");
+    std::fs::write(&script, "#!/bin/sh\necho '{}'\nsleep 1000 & wait\n").unwrap();
+    run("chmod", &["755", script.to_str().unwrap()], None).await.unwrap();
+
+    let mut config = config(&data.join("cloud"), "127.78.9.0/24");
+    config.bridge_of = Some(data.to_owned());
+    (bridge, config, script)
+}
+
+/// Starts a machine, and describes a volume that is attached to it.
+async fn attached_volume(local: &LocalProvider, cluster: ClusterId) -> DesiredResource {
+    let machine = SuiteHarness::new(std::sync::Arc::new(local.clone())).machine(cluster, "one", "one");
+    local.create_machine(&machine).await.unwrap();
+    let machine = until_running(local, cluster, 1).await.remove(0);
+    let attached_to = Some(machine.id);
+    DesiredResource::Volume(VolumeSpec {
+        size_bytes: 1 << 30,
+        zone: machine.zone,
+        attached_to,
+        ..VolumeSpec::default()
+    })
+}
+
+fn request(cluster: ClusterId, token: &str, desired: DesiredResource) -> ResourceSpec {
+    ResourceSpec {
+        cluster,
+        client_token: token.parse().unwrap(),
+        id: None,
+        name: String::new(),
+        tags: Default::default(),
+        desired,
+    }
+}
+
 async fn read_number(image: &str, file: &str) -> usize {
     run("debugfs", &["-R", &format!("cat {file}"), image], None).await.unwrap().trim().parse().unwrap()
 }
@@ -53,35 +96,15 @@ async fn read_number(image: &str, file: &str) -> usize {
 #[tokio::test]
 #[ignore = "needs root; run `cargo xtask test --system`"]
 async fn a_snapshot_shows_one_moment_and_never_leaves_its_volume_frozen() {
-    assert!(is_root(), "this test mounts a loop device: run it as root");
     let data = tempfile::tempdir().unwrap();
-    let run_id = RunId::from_data_dir(data.path());
-    let bridge = HostNetwork::create(&run_id, DEFAULT_RANGE.parse().unwrap()).await.unwrap();
-    let script = data.path().join("machine");
-    std::fs::write(&script, "#!/bin/sh\necho '{}'\nsleep 1000 & wait\n").unwrap();
-    run("chmod", &["755", script.to_str().unwrap()], None).await.unwrap();
-    let mut config = config(&data.path().join("cloud"), "127.78.9.0/24");
-    config.bridge_of = Some(data.path().to_owned());
+    let (bridge, config, script) = prepare_host(data.path()).await;
     let store = config.data_dir.join("volumes");
     let tasks = TaskGroup::new();
     let local = start(&config, &script, &tasks).await;
 
     let cluster = ClusterId::generate();
-    let machine = SuiteHarness::new(std::sync::Arc::new(local.clone())).machine(cluster, "one", "one");
-    local.create_machine(&machine).await.unwrap();
-    let machine = until_running(&local, cluster, 1).await.remove(0);
-    let request = |token: &str, desired| ResourceSpec {
-        cluster,
-        client_token: token.parse().unwrap(),
-        id: None,
-        name: String::new(),
-        tags: Default::default(),
-        desired,
-    };
-    let attached_to = Some(machine.id);
-    let attached =
-        VolumeSpec { size_bytes: 1 << 30, zone: machine.zone, attached_to, ..VolumeSpec::default() };
-    let volume = local.ensure_resource(&request("data", DesiredResource::Volume(attached))).await.unwrap();
+    let attached = attached_volume(&local, cluster).await;
+    let volume = local.ensure_resource(&request(cluster, "data", attached)).await.unwrap();
     let device = PathBuf::from(volume.attachment.unwrap().device_path.unwrap());
     let of_volume = || DesiredResource::Snapshot { volume_id: volume.id.clone(), retain: false };
     run("mkfs.ext4", &["-q", device.to_str().unwrap()], None).await.unwrap();
@@ -93,7 +116,8 @@ async fn a_snapshot_shows_one_moment_and_never_leaves_its_volume_frozen() {
     let mut acknowledged = 0;
     for round in 0..3 {
         acknowledged = writes_after(&progress, acknowledged + 2).await;
-        let snapshot = local.ensure_resource(&request(&format!("round-{round}"), of_volume())).await.unwrap();
+        let snapshot =
+            local.ensure_resource(&request(cluster, &format!("round-{round}"), of_volume())).await.unwrap();
 
         let image = store.join(&snapshot.id).join("data.img");
         assert!(image.metadata().unwrap().blocks() * 512 < 200 << 20, "the copy is sparse");
@@ -111,7 +135,7 @@ async fn a_snapshot_shows_one_moment_and_never_leaves_its_volume_frozen() {
     let raw_progress = data.path().join("raw-progress");
     let mut writer = spawn(RAW_WRITER, [&device, &mount_point, &raw_progress]);
     writes_after(&raw_progress, 0).await;
-    let refusal = local.ensure_resource(&request("raw", of_volume())).await.unwrap_err();
+    let refusal = local.ensure_resource(&request(cluster, "raw", of_volume())).await.unwrap_err();
     assert_matches!(&refusal, CloudError::Unavailable(text) if text.contains("written to"), "{refusal}");
     assert_eq!(std::fs::read_dir(&store).unwrap().count(), 1);
     writer.kill().await.unwrap();
@@ -132,6 +156,79 @@ async fn a_snapshot_shows_one_moment_and_never_leaves_its_volume_frozen() {
     // Only a file system that is not frozen can be frozen.
     let check = format!(r#"{freeze}; status=$?; fsfreeze --unfreeze "$2" && exit $status"#);
     assert!(spawn(&check, [&device, &mount_point, &progress]).wait().await.unwrap().success());
+    local.stop().await;
+    bridge.remove().await.unwrap();
+}
+
+/// Mounts the devices `$1/first` and `$1/second` below `$2`. Then writes each number to both, and reports it in `$3`.
+/// The first is much fuller, so its copy takes longer.
+const PAIR_WRITER: &str = r#"set -e
+cd "$2" && mkdir first second && mount "$1/first" first && mount "$1/second" second
+durably() { printf '%9d' "$2" | dd of="$1/number" conv=notrunc,fsync status=none; }
+yes | head -c 100M > first/filler
+while number=$((number + 1)); do
+    durably first $number && durably second $number && echo $number >> "$3"
+done"#;
+
+#[tokio::test]
+#[ignore = "needs root; run `cargo xtask test --system`"]
+async fn a_set_shows_one_moment_of_all_its_volumes_or_is_unsupported() {
+    let data = tempfile::tempdir().unwrap();
+    let (bridge, config, script) = prepare_host(data.path()).await;
+    let store = config.data_dir.join("volumes");
+    let tasks = TaskGroup::new();
+    let local = start(&config, &script, &tasks).await;
+
+    let cluster = ClusterId::generate();
+    let attached = attached_volume(&local, cluster).await;
+    let mut volume_ids = Vec::new();
+    for name in ["first", "second", "raw"] {
+        let volume = local.ensure_resource(&request(cluster, name, attached.clone())).await.unwrap();
+        let device = volume.attachment.unwrap().device_path.unwrap();
+        run("mkfs.ext4", &["-q", &device], None).await.unwrap();
+        std::os::unix::fs::symlink(device, data.path().join(name)).unwrap();
+        volume_ids.push(volume.id);
+    }
+    let set_of = |token: &str, volume_ids: &[String]| {
+        let member = |id: &String| SnapshotSetMember {
+            client_token: format!("{token}-{id}").parse().unwrap(),
+            name: String::new(),
+            volume_id: id.clone(),
+        };
+        let members = volume_ids.iter().map(member).collect();
+        SnapshotSetSpec { cluster, set_token: token.parse().unwrap(), tags: Default::default(), members }
+    };
+
+    let mount_point = data.path().join("mount");
+    std::fs::create_dir(&mount_point).unwrap();
+    let progress = data.path().join("progress");
+    let mut writer = spawn(PAIR_WRITER, [data.path(), &mount_point, &progress]);
+    let mut acknowledged = 0;
+    for round in 0..3 {
+        acknowledged = writes_after(&progress, acknowledged + 2).await;
+        let spec = set_of(&format!("round-{round}"), &volume_ids[..2]);
+        let mut numbers = Vec::new();
+        for snapshot in local.ensure_snapshot_set(&spec).await.unwrap() {
+            let image = store.join(&snapshot.id).join("data.img");
+            run("e2fsck", &["-fn", image.to_str().unwrap()], None).await.unwrap();
+            numbers.push(read_number(image.to_str().unwrap(), "number").await);
+            local.delete_resource(cluster, ResourceKind::Snapshot, &snapshot.id).await.unwrap();
+        }
+        let second = numbers[1];
+        assert!(second >= acknowledged && (second..=second + 1).contains(&numbers[0]), "{numbers:?}");
+    }
+
+    // A busy raw device makes the set unsupported. Nothing is left, and the file systems are thawed.
+    let raw_progress = data.path().join("raw-progress");
+    let mut raw_writer = spawn(RAW_WRITER, [&data.path().join("raw"), &mount_point, &raw_progress]);
+    writes_after(&raw_progress, 0).await;
+    let refusal = local.ensure_snapshot_set(&set_of("raw", &volume_ids)).await;
+    assert_matches!(refusal, Err(CloudError::Unsupported(_)));
+    assert_eq!(std::fs::read_dir(&store).unwrap().count(), 3);
+    writes_after(&progress, writes_after(&progress, 0).await + 1).await;
+
+    raw_writer.kill().await.unwrap();
+    writer.kill().await.unwrap();
     local.stop().await;
     bridge.remove().await.unwrap();
 }

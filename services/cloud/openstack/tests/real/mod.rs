@@ -169,6 +169,7 @@ async fn suite_passes(openstack: &OpenStack, is_own_project: bool) -> Result<()>
     let harness = support::harness(cloud.clone());
     suite::networks(&harness).await;
     suite::volumes(&harness).await;
+    suite::snapshot_sets(&harness).await;
     suite::forked_volumes(&harness).await;
     until_empty(used).await?;
 
