@@ -20,6 +20,7 @@ use crate::hardware::HardwareManager;
 use crate::images::access::ImageAccess;
 use crate::images::providers::CredentialProvider;
 use crate::lifecycle::observed::ObservedPod;
+use crate::lifecycle::probing::holds::ProbeHolds;
 use crate::pod::PodExt;
 use crate::resources::cgroups::CgroupManager;
 use crate::resources::qos::HostResources;
@@ -42,6 +43,7 @@ pub struct KubeletContext {
     pub pressure: PressureWatch,
     /// Signals that a pod may have changed, or is gone.
     pub pod_changes: tokio::sync::watch::Sender<()>,
+    pub probe_holds: ProbeHolds,
     pub stats: StatsState,
     pub unused_images: parking_lot::Mutex<UnusedImages>,
     pub sandbox_settings: SandboxSettings,

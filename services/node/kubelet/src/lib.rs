@@ -5,7 +5,8 @@
 //! reports status. `images`, `translate` and `resources` turn the pod's spec into runtime and cgroup
 //! configuration. `registration` and `node` maintain the Node object and its Lease, and `server` serves the kubelet API
 //! on port 10250. `eviction`, `gc`, `storage` and `shutdown` manage the machine, using `stats` and
-//! [`MachineConfig`]. `hardware` allocates exclusive CPUs, memory and devices.
+//! [`MachineConfig`]. `hardware` allocates exclusive CPUs, memory and devices. `write_pause` pauses pods for
+//! snapshots.
 //!
 //! All paths and names come from [`KubeletConfig`], so that several nodes can share a machine. The kubelet
 //! accesses its cluster only through the API, as `system:node:<name>`.
@@ -45,6 +46,7 @@ mod stats;
 mod storage;
 mod translate;
 mod version;
+mod write_pause;
 
 use std::collections::HashMap;
 use std::fs::Permissions;
@@ -120,6 +122,9 @@ impl Kubelet {
     pub fn run(config: KubeletConfig, tasks: &TaskGroup) -> BoxFuture<'_, Result<Kubelet, KubeletError>> {
         Box::pin(async move {
             config.machine.validate().and(config.pods.validate()).map_err(KubeletError::Settings)?;
+            let cgroups = CgroupManager::detect(&config.cgroup_root).map_err(KubeletError::Cgroups)?;
+            resources::freezer::thaw_all_pods(&cgroups);
+
             metrics::create_error_counters();
             let credential_providers = images::providers::load(&config.root_dir, &config.pods)
                 .map_err(KubeletError::CredentialProviders)?;
@@ -143,7 +148,6 @@ impl Kubelet {
             let image_access = images::access::ImageAccess::open(path.clone(), &present)
                 .map_err(|cause| KubeletError::Path { path, cause })?;
             image_access.keep_only(&present);
-            let cgroups = CgroupManager::detect(&config.cgroup_root).map_err(KubeletError::Cgroups)?;
             let cgroups = cgroups.with_memory_reservation(config.pods.reserves_memory());
             // This fails while pods of an earlier run use more than the limit. Eviction handles those.
             if let Err(error) = cgroups.limit_all_pods(&config.machine.capacity_for_pods(&config.capacity)) {
@@ -191,6 +195,7 @@ impl Kubelet {
                 hardware,
                 pressure: Default::default(),
                 pod_changes: Default::default(),
+                probe_holds: Default::default(),
                 stats: stats::StatsState::new(config.clock.now()),
                 unused_images: Default::default(),
                 cgroups,
@@ -223,6 +228,7 @@ impl Kubelet {
             pods::local_api::start(pods.clone());
             tasks.spawn(storage::delete_local_paths(kubelet.clone()));
             tasks.spawn(storage::maintain_volumes(kubelet.clone(), pods.clone()));
+            tasks.spawn(write_pause::run(kubelet.clone(), pods.clone()));
             tasks.spawn(eviction::run(kubelet.clone(), pods.clone()));
             tasks.spawn(gc::run(kubelet.clone(), pods.clone()));
             tasks.spawn(gc::rotate_logs(kubelet.clone(), pods.clone()));

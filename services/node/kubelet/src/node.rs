@@ -245,7 +245,10 @@ pub async fn run_lease_renewal(kubelet: Arc<KubeletContext>, node_uid: String) {
     }
 }
 
-async fn with_timeout<T>(request: impl Future<Output = Result<T, kube::Error>>) -> Result<T, kube::Error> {
+/// Fails `request` after [`HEARTBEAT_TIMEOUT`].
+pub async fn with_timeout<T>(
+    request: impl Future<Output = Result<T, kube::Error>>,
+) -> Result<T, kube::Error> {
     let response = tokio::time::timeout(HEARTBEAT_TIMEOUT, request).await;
     response.map_err(|elapsed| kube::Error::Service(elapsed.into()))?
 }

@@ -21,6 +21,7 @@ mod device;
 pub mod disk;
 pub mod downward;
 mod expansion;
+mod flush;
 mod host_path;
 mod huge_pages;
 mod mounted;
@@ -45,6 +46,7 @@ use parking_lot::Mutex;
 
 pub use budget::{ByteBudget, NamespaceLedger};
 pub use claims::BoundClaim;
+pub use flush::flush_claims;
 pub use mounted::{MountRequest, PodVolumes, ReadyVolume, VolumeKind};
 pub use mounts::may_swap_secrets;
 pub use sources::{

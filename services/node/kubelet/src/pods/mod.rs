@@ -94,6 +94,10 @@ impl PodManager {
         matching.max_by_key(|(pod, _)| pod.metadata.creation_timestamp.as_ref().map(|time| time.0))
     }
 
+    pub fn get(&self, uid: &str) -> Option<Arc<Pod>> {
+        self.table.lock().workers.get(uid).map(|worker| worker.desired.borrow().pod.clone())
+    }
+
     pub fn all(&self) -> Vec<(Arc<Pod>, PodSnapshot)> {
         let table = self.table.lock();
         let mut pods: Vec<_> = table
@@ -151,6 +155,15 @@ impl PodManager {
     /// Returns true if the node has rejected the pod or has begun to terminate it.
     pub fn has_termination(&self, uid: &str) -> bool {
         self.table.lock().workers.get(uid).is_some_and(|worker| worker.state.lock().termination.is_some())
+    }
+
+    /// Returns true if the pod is deleted or unknown, or the node has begun to terminate it.
+    pub fn is_terminating(&self, uid: &str) -> bool {
+        let is_deleted = self.table.lock().workers.get(uid).is_none_or(|worker| {
+            let desired = worker.desired.borrow();
+            desired.removed || desired.pod.is_deleted()
+        });
+        is_deleted || self.has_termination(uid)
     }
 
     /// Returns the result of the pod's last sync. It is empty before the first one, and for an unknown pod.
@@ -268,8 +281,7 @@ impl PodManager {
             return pod;
         }
 
-        let tracked =
-            self.table.lock().workers.get(pod.uid()).map(|worker| worker.desired.borrow().pod.clone());
+        let tracked = self.get(pod.uid());
         if let Some(reason) = tracked.as_deref().and_then(shares::refusal) {
             return shares::placeholder(pod, reason.to_owned());
         }

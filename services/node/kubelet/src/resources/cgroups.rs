@@ -266,6 +266,15 @@ impl CgroupManager {
         Some(mount.join(path.trim_start_matches('/')).join(name)).filter(|file| file.exists())
     }
 
+    /// Returns the directory of the cgroup at `path` in the v2 hierarchy, if the machine has that.
+    pub(super) fn v2_dir(&self, path: &str) -> Option<PathBuf> {
+        let mount = match &self.layout {
+            CgroupLayout::V1 { unified, .. } => unified.as_ref()?,
+            CgroupLayout::V2(mount) => mount,
+        };
+        Some(mount.join(path.trim_start_matches('/')))
+    }
+
     /// Removes a cgroup. On failure, kills its remaining processes so that the next attempt succeeds. An
     /// interrupted start or a `hostPID` container can leave some.
     fn remove_or_kill(&self, path: &str) -> io::Result<()> {
@@ -374,7 +383,7 @@ fn create_v2(mount: &Path, path: &str) -> io::Result<PathBuf> {
     Ok(dir)
 }
 
-fn collect_processes(dir: &Path, processes: &mut BTreeSet<i32>) {
+pub(super) fn collect_processes(dir: &Path, processes: &mut BTreeSet<i32>) {
     let listed = read(&dir.join("cgroup.procs")).unwrap_or_default();
     processes.extend(listed.lines().filter_map(|line| line.parse::<i32>().ok()));
     for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
@@ -449,6 +458,22 @@ mod tests {
         assert_eq!(actual(), ["79", "200000 100000", "2000000", "64"]);
         cgroups.apply_limits(&pod("2", "1M")).unwrap();
         assert_eq!(actual(), ["79", "200000 100000", "1000000", "64"]);
+    }
+
+    #[test]
+    fn a_new_kubelet_thaws_the_pods_of_every_class() {
+        let mount = tempfile::tempdir().unwrap();
+        let layout = CgroupLayout::V1 { hierarchies: Vec::new(), unified: Some(mount.path().to_owned()) };
+        let cgroups = CgroupManager { root: "n1".to_owned(), layout, reserves_memory: false };
+        let files = ["n1/kubepods", "n1/kubepods/burstable", "n1/kubepods/besteffort", "n2/kubepods"]
+            .map(|class| mount.path().join(class).join("podu1/cgroup.freeze"));
+        for file in &files {
+            fs::create_dir_all(file.parent().unwrap()).unwrap();
+            write(file, "1").unwrap();
+        }
+
+        crate::resources::freezer::thaw_all_pods(&cgroups);
+        assert_eq!(files.map(|file| read(&file).unwrap()), ["0", "0", "0", "1"]);
     }
 
     #[test]

@@ -16,6 +16,7 @@ mod server;
 mod vendor;
 mod version_37;
 mod volumes;
+mod write_pause;
 
 use std::panic::AssertUnwindSafe;
 
@@ -50,6 +51,17 @@ fn a_node_has_the_features_of_37() {
             scenario!(scenarios, version_37::the_pods_api_follows_a_pod(rig)),
             scenario!(scenarios, version_37::the_node_reports_its_user_namespace(rig)),
         );
+    });
+}
+
+#[test]
+#[ignore = "needs root; run `cargo xtask test --system`"]
+fn a_node_pauses_the_writes_of_a_pod() {
+    on_a_rig(None, async |scenarios, rig| {
+        scenario!(scenarios, write_pause::a_pause_stops_writes_and_fails_no_probe(rig)).await;
+        scenario!(scenarios, write_pause::a_deletion_ends_the_pause(rig)).await;
+        scenario!(scenarios, write_pause::an_unknown_pod_is_refused(rig)).await;
+        scenario!(scenarios, write_pause::a_pause_does_not_outlive_the_kubelet(rig)).await;
     });
 }
 

@@ -6,6 +6,7 @@
 
 mod client;
 mod exec_hook;
+pub mod holds;
 pub mod schedule;
 mod url;
 
@@ -23,6 +24,7 @@ use tokio::net::TcpStream;
 use tokio::time::Instant;
 
 use self::client::{HttpProbeError, ProbeResponse};
+use self::holds::ProbeHolds;
 use self::url::{ProbeUrl, bracketed};
 use super::observed::ObservedPod;
 use crate::context::KubeletContext;
@@ -88,7 +90,9 @@ pub struct ProbeTarget {
     /// The pod's address, used if the handler names no host.
     pub ip: String,
     namespace: String,
+    pod_uid: String,
     exec_permits: KeyedLimiter<String>,
+    holds: ProbeHolds,
 }
 
 impl ProbeTarget {
@@ -112,7 +116,9 @@ impl ProbeTarget {
             container: container.clone(),
             ip,
             namespace: pod.namespace().to_owned(),
+            pod_uid: pod.uid().to_owned(),
             exec_permits: kubelet.shares.exec_probes.clone(),
+            holds: kubelet.probe_holds.clone(),
         }
     }
 }

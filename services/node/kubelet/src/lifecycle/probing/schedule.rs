@@ -154,7 +154,7 @@ async fn run_prober(
         ticks.reset();
         let mut interval = INITIAL_FAST_PROBE_INTERVAL;
         while kind != ProbeKind::Liveness && interval < period {
-            let (outcome, duration) = run_timed(&target, &handler, timeout).await;
+            let (outcome, duration) = run_probe(&target, &handler, timeout).await;
             if outcome.is_ok() {
                 on_attempt(&outcome, duration);
                 on_result(true);
@@ -168,7 +168,7 @@ async fn run_prober(
     let mut counter = ThresholdCounter::default();
     loop {
         ticks.tick().await;
-        let (result, duration) = run_timed(&target, &handler, timeout).await;
+        let (result, duration) = run_probe(&target, &handler, timeout).await;
         on_attempt(&result, duration);
         if matches!(result, Err(ProbeError::Unknown(_))) {
             continue;
@@ -182,6 +182,15 @@ async fn run_prober(
             return;
         }
     }
+}
+
+/// Runs a probe once, at a time at which its pod is not paused.
+async fn run_probe(
+    target: &ProbeTarget,
+    handler: &ProbeHandler,
+    timeout: Duration,
+) -> (ProbeOutcome, Duration) {
+    target.holds.run(&target.pod_uid, move || run_timed(target, handler, timeout)).await
 }
 
 async fn run_timed(
