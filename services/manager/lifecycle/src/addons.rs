@@ -77,7 +77,7 @@ pub fn resolve<'a>(
                 Err(_) => "the download timed out".to_owned(),
             };
             return Err(ApiError::Conflict(format!(
-                "failed to download {url}: {reason}; try again, choose another version, or tell the operator"
+                "failed to download {url}: {reason}; if this persists, choose another version or tell the operator"
             )));
         }
 

@@ -102,25 +102,17 @@ pub(super) async fn check_names(client: &ManagerClient, names: &[Slug]) -> Resul
     Ok(())
 }
 
-/// Installs the default versions of `names` in a cluster that has just been created.
-pub(super) async fn install_all(
+/// Installs the default version of an add-on in a cluster that has just been created.
+pub(super) async fn install_default(
     client: &ManagerClient,
     cluster: &fleet_model::Cluster,
-    names: &[Slug],
+    name: &Slug,
     wait: &WaitArgs,
 ) -> Result<()> {
     let target = TargetCluster::named(cluster.organization.clone(), cluster.id.into());
-    for name in names {
-        let install = async {
-            let request = CreateClusterAddon { name: name.clone(), version: None };
-            let addon = client.create_addon(&target.org, &target.cluster, &request).await?;
-            wait_until_applied(client, &target, addon, wait).await
-        };
-        install
-            .await
-            .with_context(|| format!("cluster {} was created, but its add-on {name} failed", cluster.name))?;
-    }
-    Ok(())
+    let request = CreateClusterAddon { name: name.clone(), version: None };
+    let addon = client.create_addon(&target.org, &target.cluster, &request).await?;
+    wait_until_applied(client, &target, addon, wait).await.map(drop)
 }
 
 /// Does not wait for health, which a cluster without nodes never reaches.

@@ -1,15 +1,16 @@
 //! `roadstead cluster create`, with the steps that may follow it: add-ons, the connection and the first nodes.
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Result, bail};
+use base_ids::Slug;
 use client_rest::ManagerClient;
 use fleet_model::{Cluster, ClusterSpec, CreateCluster, CreateNodePool};
 use serde_json::json;
 
 use super::cluster_status::describe_expiry;
 use super::{FleetSession, addons, kubeconfig, pools, settings, wait};
-use crate::args::{ConnectionArgs, CreateClusterArgs};
+use crate::args::{ConnectionArgs, CreateClusterArgs, WaitArgs};
 use crate::exit::CliError;
-use crate::output::{print_result, sanitize};
+use crate::output::{print_result, print_stderr, sanitize};
 
 /// The name of the node pool that `--nodes` creates.
 pub(super) const FIRST_POOL: &str = "workers";
@@ -62,15 +63,26 @@ pub(super) async fn run(
         check_machine_type(client, machine_type).await?;
     }
 
+    let mut steps: Vec<Step> = args.addons.into_iter().map(Step::Addon).collect();
+    steps.extend(args.nodes.map(|size| Step::Pool { size, machine_type: args.machine_type }));
+    steps.extend(args.connect.then_some(Step::Connect));
+
     // The later steps need the control plane, so `--wait=false` then applies only to them.
     let mut cluster = client.create_cluster(&org, &request).await?;
+    let target = format!("{} --org {org}", cluster.name);
     let must_wait = args.wait.wait || args.connect || args.nodes.is_some();
     let mut sentences = match cluster.operation {
         Some(id) if !must_wait => {
             vec![format!("Creating cluster {}.", cluster.name), wait::follow_hint(&org, id)]
         }
         Some(id) => {
-            wait::with_progress(client, &org, id, args.wait.timeout).await?;
+            let created = wait::with_progress(client, &org, id, args.wait.timeout).await;
+            if created.is_err() {
+                for step in &steps {
+                    print_stderr(&format!("Once the cluster is ready, run `{}`.", step.command(&target)));
+                }
+            }
+            created?;
             cluster = client.cluster(&org, cluster.id).await?;
             vec![describe_created(&cluster)]
         }
@@ -79,34 +91,113 @@ pub(super) async fn run(
     sentences.extend(describe_default_replicas(request.replicas, cluster.replicas).map(str::to_owned));
     sentences.extend(describe_expiry(&cluster));
 
-    let failed =
-        |step: &str| CliError::Incomplete(format!("cluster {} was created, but {step} failed", cluster.name));
-    addons::install_all(client, &cluster, &args.addons, &args.wait)
-        .await
-        .with_context(|| failed("an add-on"))?;
-    if let Some(size) = args.nodes {
-        let request = CreateNodePool {
-            name: FIRST_POOL.parse()?,
-            size,
-            machine_type: args.machine_type,
-            labels: Default::default(),
-            taints: Vec::new(),
-            provider: None,
-            config: None,
-        };
-        let pool = pools::create(client, &org, &cluster.id.into(), &request, &args.wait).await;
-        sentences.push(pools::describe(&org, &pool.with_context(|| failed("its node pool"))?));
+    // This command cannot be repeated once the cluster exists, so a failed step does not stop the others.
+    let mut failures = Vec::new();
+    for step in &steps {
+        // The failed add-on may be the network plug-in, without which no node becomes Ready.
+        let may_wait = failures.is_empty() || !request.spec.custom_pod_network;
+        let wait = WaitArgs { wait: args.wait.wait && may_wait, timeout: args.wait.timeout };
+        match step.run(fleet, connection, &cluster, &wait).await {
+            Ok(result) => sentences.extend(result),
+            Err(error) => {
+                let advice = step.advice(client, &cluster, &target).await;
+                failures.push(format!("{} failed: {}. {advice}", step.subject(), base_error::chain(&*error)));
+            }
+        }
+    }
+    if !args.connect {
+        sentences.push(format!("To use it, run `{}`.", Step::Connect.command(&target)));
     }
 
-    if args.connect {
-        let connected = kubeconfig::connect(fleet, connection, &cluster).await;
-        let connected = connected.with_context(|| failed("connecting to it"))?;
-        let next_step = connected.next_step(client, &cluster).await;
-        sentences.extend([connected.summary, next_step]);
-    } else {
-        sentences.push(format!("To use it, run `roadstead cluster connect {} --org {org}`.", cluster.name));
+    print_result(args.output_args.output, &cluster, &sentences.join("\n"))?;
+    if !failures.is_empty() {
+        let failures = sanitize(&failures.join(" Also, "));
+        bail!(CliError::Incomplete(format!("cluster {} was created, but {failures}", cluster.name)));
     }
-    print_result(args.output_args.output, &cluster, &sentences.join("\n"))
+    Ok(())
+}
+
+/// A step after the creation of the cluster.
+enum Step {
+    Addon(Slug),
+    Pool { size: u32, machine_type: Option<String> },
+    Connect,
+}
+
+impl Step {
+    /// Returns the sentences for the result.
+    async fn run(
+        &self,
+        fleet: &FleetSession,
+        connection: &ConnectionArgs,
+        cluster: &Cluster,
+        wait: &WaitArgs,
+    ) -> Result<Vec<String>> {
+        let client = &fleet.client;
+        let org = &cluster.organization;
+        match self {
+            Step::Addon(name) => {
+                addons::install_default(client, cluster, name, wait).await.map(|()| Vec::new())
+            }
+            Step::Pool { size, machine_type } => {
+                let request = CreateNodePool {
+                    name: FIRST_POOL.parse()?,
+                    size: *size,
+                    machine_type: machine_type.clone(),
+                    labels: Default::default(),
+                    taints: Vec::new(),
+                    provider: None,
+                    config: None,
+                };
+                let pool = pools::create(client, org, &cluster.id.into(), &request, wait).await?;
+                Ok(vec![pools::describe(org, &pool)])
+            }
+            Step::Connect => {
+                let connected = kubeconfig::connect(fleet, connection, cluster).await?;
+                let next_step = connected.next_step(client, cluster).await;
+                Ok(vec![connected.summary, next_step])
+            }
+        }
+    }
+
+    fn subject(&self) -> String {
+        match self {
+            Step::Addon(name) => format!("its add-on {name}"),
+            Step::Pool { .. } => "its node pool".to_owned(),
+            Step::Connect => "connecting to it".to_owned(),
+        }
+    }
+
+    /// Returns the command that performs only this step. `target` is the cluster's name with its `--org`.
+    fn command(&self, target: &str) -> String {
+        match self {
+            Step::Addon(name) => format!("roadstead addon install {name} --cluster {target}"),
+            Step::Pool { size, machine_type } => {
+                let option =
+                    machine_type.as_ref().map(|name| format!(" --machine-type {name}")).unwrap_or_default();
+                format!("roadstead nodepool create {FIRST_POOL} --size {size}{option} --cluster {target}")
+            }
+            Step::Connect => format!("roadstead cluster connect {target}"),
+        }
+    }
+
+    /// Says how to go on after a failure. An add-on or a pool that exists cannot be created again.
+    async fn advice(&self, client: &ManagerClient, cluster: &Cluster, target: &str) -> String {
+        let org = &cluster.organization;
+        let existing = match self {
+            Step::Addon(name) => client.addon(org, cluster.id, name).await.is_ok().then_some("addon"),
+            Step::Pool { .. } => client
+                .node_pools(org, cluster.id)
+                .await
+                .is_ok_and(|pools| !pools.is_empty())
+                .then_some("nodepool"),
+            Step::Connect => None,
+        };
+        match existing {
+            Some(noun) => format!("To see its state, run `roadstead {noun} list --cluster {target}`."),
+            None => format!("To try again, run `{}`.", self.command(target)),
+        }
+    }
 }
 
 /// Says that a cluster has a single replica, unless the user has asked for that.
@@ -135,6 +226,16 @@ async fn check_machine_type(client: &ManagerClient, name: &str) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_command_for_each_step_is_valid() {
+        let pool = Step::Pool { size: 2, machine_type: Some("large".to_owned()) };
+        for step in [Step::Addon("traefik".parse().unwrap()), pool, Step::Connect] {
+            let command = step.command("shop --org acme");
+            let parsed = crate::program::client_definition("1").try_get_matches_from(command.split(' '));
+            assert!(parsed.is_ok(), "{command}");
+        }
+    }
 
     #[test]
     fn a_single_replica_is_never_a_surprise() {
