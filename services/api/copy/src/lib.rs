@@ -20,6 +20,7 @@
 //! Not here: reading and writing objects, and the rules that need a cluster's store or its API (`tenant-restore` and
 //! `client-transfer`).
 
+pub mod blocked;
 mod kind;
 mod locks;
 mod marks;

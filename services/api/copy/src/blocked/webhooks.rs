@@ -1,0 +1,151 @@
+//! Finds the workloads whose pods a webhook will reject, because its server will not run.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+
+use api_machinery::json::{items, string_map, text};
+use api_machinery::{Document, LabelRequirement, LabelSelector, steps};
+use serde_json::Value;
+
+use super::workload::Workload;
+use super::{BlockReason, Cause, ObjectName};
+use crate::{ServiceName, admission_webhooks};
+
+/// Each webhook is compared with every workload, so their number must be bounded. Clusters have only a few that check
+/// pods and fail closed.
+const MAX_WEBHOOKS: usize = 64;
+
+/// A webhook without whose response no matching pod is created.
+struct PodWebhook {
+    name: String,
+    service: ObjectName,
+    namespaces: LabelSelector,
+    pods: LabelSelector,
+}
+
+#[derive(Default)]
+pub(super) struct WebhookIndex {
+    webhooks: Vec<PodWebhook>,
+    service_selectors: HashMap<ObjectName, LabelSelector>,
+    namespace_labels: HashMap<String, BTreeMap<String, String>>,
+}
+
+impl WebhookIndex {
+    pub(super) fn add(&mut self, name: &ObjectName, object: &Document) {
+        match name.resource {
+            "namespaces" => {
+                let mut labels = object.labels();
+                labels.insert("kubernetes.io/metadata.name".to_owned(), name.name.clone());
+                self.namespace_labels.insert(name.name.clone(), labels);
+            }
+            "services" => {
+                let labels = object.get("spec.selector").map(string_map).unwrap_or_default();
+                if !labels.is_empty() {
+                    self.service_selectors.insert(name.clone(), LabelSelector::from_map(&labels));
+                }
+            }
+            _ => {
+                let room = MAX_WEBHOOKS - self.webhooks.len();
+                self.webhooks.extend(admission_webhooks(object).iter().filter_map(read_webhook).take(room));
+            }
+        }
+    }
+
+    /// Adds to the `causes` that the workloads have for other reasons.
+    pub(super) fn add_causes<'a>(
+        &self,
+        workloads: &'a BTreeMap<ObjectName, Workload>,
+        objects: &HashMap<ObjectName, Option<HashSet<String>>>,
+        causes: &mut HashMap<&'a ObjectName, Vec<Cause>>,
+    ) {
+        let is_down = |webhook: &&PodWebhook| {
+            !objects.contains_key(&webhook.service)
+                || self.has_only_stopped_servers(&webhook.service, workloads, causes)
+        };
+        let down: Vec<&PodWebhook> = self.webhooks.iter().filter(is_down).collect();
+
+        for webhook in down {
+            let ObjectName { namespace, name, .. } = &webhook.service;
+            let message = format!(
+                "Webhook {} rejects its pods, because no server of {namespace}/{name} will run.",
+                webhook.name
+            );
+            let cause = Cause::new(BlockReason::WebhookDown, message);
+
+            // A pod that exists has passed admission.
+            for (name, workload) in
+                workloads.iter().filter(|(name, workload)| workload.is_due && name.resource != "pods")
+            {
+                steps::charge(1 + webhook.namespaces.requirements.len() + webhook.pods.requirements.len());
+                let labels = self.namespace_labels.get(&name.namespace);
+                if labels.is_some_and(|labels| webhook.namespaces.matches(labels))
+                    && webhook.pods.matches(&workload.pod_labels)
+                {
+                    causes.entry(name).or_default().push(cause.clone());
+                }
+            }
+        }
+    }
+
+    /// Returns false if no workload is known to serve `service`, because an operator may create one.
+    fn has_only_stopped_servers(
+        &self,
+        service: &ObjectName,
+        workloads: &BTreeMap<ObjectName, Workload>,
+        causes: &HashMap<&ObjectName, Vec<Cause>>,
+    ) -> bool {
+        let Some(selector) = self.service_selectors.get(service) else { return false };
+        let mut has_server = false;
+        for (name, workload) in workloads {
+            steps::charge(1 + selector.requirements.len());
+            if name.namespace == service.namespace && selector.matches(&workload.pod_labels) {
+                if workload.is_running || (workload.is_due && !causes.contains_key(name)) {
+                    return false;
+                }
+                has_server = true;
+            }
+        }
+        has_server
+    }
+}
+
+/// Returns `None` unless the webhook is certain to be called for new pods, and fails closed.
+fn read_webhook(webhook: &Value) -> Option<PodWebhook> {
+    let checks_new_pods = |rule: &Value| {
+        let lists =
+            |field: &str, names: &[&str]| items(&rule[field]).iter().any(|item| names.contains(&text(item)));
+        lists("apiGroups", &["", "*"])
+            && lists("resources", &["pods", "*", "*/*"])
+            && lists("operations", &["CREATE", "*"])
+            && rule["scope"] != "Cluster"
+    };
+    if webhook["failurePolicy"] == "Ignore"
+        || !items(&webhook["matchConditions"]).is_empty()
+        || !items(&webhook["rules"]).iter().any(checks_new_pods)
+    {
+        return None;
+    }
+
+    let service = ServiceName::from_reference(&webhook["clientConfig"]["service"])?;
+    Some(PodWebhook {
+        name: text(&webhook["name"]).to_owned(),
+        service: ObjectName::new("services", &service.namespace, &service.name),
+        namespaces: read_selector(&webhook["namespaceSelector"]),
+        pods: read_selector(&webhook["objectSelector"]),
+    })
+}
+
+fn read_selector(selector: &Value) -> LabelSelector {
+    let mut parsed = LabelSelector::from_map(&string_map(&selector["matchLabels"]));
+    for expression in items(&selector["matchExpressions"]) {
+        let key = text(&expression["key"]).to_owned();
+        let values: Vec<String> =
+            items(&expression["values"]).iter().map(|value| text(value).to_owned()).collect();
+        parsed.requirements.push(match text(&expression["operator"]) {
+            "NotIn" => LabelRequirement::NotIn(key, values),
+            "Exists" => LabelRequirement::Exists(key),
+            "DoesNotExist" => LabelRequirement::NotExists(key),
+            _ => LabelRequirement::In(key, values),
+        });
+    }
+    parsed
+}
