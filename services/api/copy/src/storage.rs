@@ -87,8 +87,17 @@ pub fn share_volume(volume: &mut Document) {
 }
 
 /// Unbinds and labels a claim whose volume is reserved or lost. A claim that names its volume gets no other one.
+///
+/// Through an API, a claim's volume cannot be unnamed later. A claim without one is therefore marked as bound, which makes
+/// it `Lost` in any cluster. It gets no volume, and no pod that uses it is scheduled, until the annotation is removed.
 pub fn hold_claim(claim: &mut Document, hold: Hold, rules: CopyRules) {
-    remove_key(claim, ANNOTATIONS, "pv.kubernetes.io/bind-completed");
+    const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
+    if rules.writes_to_store || claim.get_str("spec.volumeName").is_some_and(|name| !name.is_empty()) {
+        remove_key(claim, ANNOTATIONS, BIND_COMPLETED);
+    } else {
+        set_key(claim, ANNOTATIONS, BIND_COMPLETED, "yes");
+    }
+
     if rules.writes_to_store {
         claim.set("status", json!({"phase": "Pending"}));
     }

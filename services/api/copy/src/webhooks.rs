@@ -61,6 +61,18 @@ pub fn required_services(object: &Document) -> Vec<ServiceName> {
         .collect()
 }
 
+/// Returns true if the `rules` of a webhook, or the `resourceRules` of an admission policy, match the creation of pods.
+pub fn matches_new_pods(rules: &Value) -> bool {
+    items(rules).iter().any(|rule| {
+        let lists =
+            |field: &str, names: &[&str]| items(&rule[field]).iter().any(|item| names.contains(&text(item)));
+        lists("apiGroups", &["", "*"])
+            && lists("resources", &["pods", "*", "*/*"])
+            && lists("operations", &["CREATE", "*"])
+            && rule["scope"] != "Cluster"
+    })
+}
+
 /// Returns true if a Service with this `spec.selector` leads to the pods with these labels.
 pub fn selects(selector: &Value, labels: &Value) -> bool {
     let selector = selector.as_object().filter(|selector| !selector.is_empty());

@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use crate::kind::CopyRules;
 use crate::marks::{SUSPENDED_LABEL, add_gate};
-use crate::object::{LABELS, built_in_kind, set_key};
+use crate::object::{LABELS, built_in_kind, remove_key, set_key};
 
 /// Returns true for a Job whose outcome is decided, and for a pod that has ended.
 pub fn has_finished(object: &Document) -> bool {
@@ -40,6 +40,24 @@ pub fn is_unfinished_work(object: &Document) -> bool {
         _ => false,
     };
     is_one_off && !has_finished(object)
+}
+
+/// Keeps a Job or a pod that has finished from running again when it is created through an API, which ignores its status.
+/// It gets no label, so that resuming the copy does not start it.
+pub fn suspend_finished_work(object: &mut Document) {
+    if !has_finished(object) {
+        return;
+    }
+
+    remove_key(object, LABELS, SUSPENDED_LABEL);
+    if object.kind() == "Job" {
+        object.set("spec.suspend", true);
+    } else {
+        let phase = object.remove("status.phase").unwrap_or_default();
+        object.clear_status();
+        object.set("status.phase", phase);
+        add_gate(object, "spec", SUSPENDED_LABEL);
+    }
 }
 
 /// Suspends and labels `object`, if it is unfinished work, or a CronJob and `rules` say so. Returns true if it did.

@@ -6,6 +6,8 @@ mod parse;
 
 use std::collections::BTreeMap;
 
+use serde_json::Value;
+
 use crate::{LabelSet, steps};
 
 /// The most requirements, and the most values of one requirement, that [`LabelSelector::may_match`] compares. Few real
@@ -47,6 +49,30 @@ impl LabelSelector {
             .map(|(key, value)| LabelRequirement::In(key.clone(), vec![value.clone()]))
             .collect();
         LabelSelector { requirements }
+    }
+
+    /// Reads a `metav1.LabelSelector`. An empty one matches everything. Returns `None` if `value` is not an object or has
+    /// an unknown operator.
+    pub fn from_json(value: &Value) -> Option<LabelSelector> {
+        let value = value.as_object()?;
+        let mut requirements = Vec::new();
+        for (key, label_value) in value.get("matchLabels").and_then(Value::as_object).into_iter().flatten() {
+            requirements.push(LabelRequirement::In(key.clone(), vec![label_value.as_str()?.to_owned()]));
+        }
+
+        for expression in value.get("matchExpressions").and_then(Value::as_array).into_iter().flatten() {
+            let key = expression.get("key")?.as_str()?.to_owned();
+            let values = expression.get("values").and_then(Value::as_array).into_iter().flatten();
+            let values: Vec<String> = values.filter_map(|value| value.as_str().map(str::to_owned)).collect();
+            requirements.push(match expression.get("operator")?.as_str()? {
+                "In" => LabelRequirement::In(key, values),
+                "NotIn" => LabelRequirement::NotIn(key, values),
+                "Exists" => LabelRequirement::Exists(key),
+                "DoesNotExist" => LabelRequirement::NotExists(key),
+                _ => return None,
+            });
+        }
+        Some(LabelSelector { requirements })
     }
 
     /// Parses a selector such as `a=b,c!=d,e in (x,y),f notin (z),g,!h,i>1`.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use api_machinery::json::string_map;
-use api_machinery::{Document, Gvk, LabelRequirement, LabelSelector, Object};
+use api_machinery::{Document, Gvk, LabelSelector, Object};
 use api_reconcile::{DeleteRequest, InvolvedObject, PatchKind, ReconcileAction};
 use base_clock::{Timestamp, rfc3339};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
@@ -17,24 +17,7 @@ use crate::workloads::hash::semantically_equal;
 /// Parses a `metav1.LabelSelector`. An empty selector matches everything. Returns `None`, which callers treat
 /// as matching nothing, if the selector is absent or has an unknown operator.
 pub(crate) fn parse_selector(value: Option<&Value>) -> Option<LabelSelector> {
-    let value = value?.as_object()?;
-    let mut requirements = Vec::new();
-    for (key, label_value) in value.get("matchLabels").and_then(Value::as_object).into_iter().flatten() {
-        requirements.push(LabelRequirement::In(key.clone(), vec![label_value.as_str()?.to_owned()]));
-    }
-    for expression in value.get("matchExpressions").and_then(Value::as_array).into_iter().flatten() {
-        let key = expression.get("key")?.as_str()?.to_owned();
-        let values = expression.get("values").and_then(Value::as_array).into_iter().flatten();
-        let values: Vec<String> = values.filter_map(|value| value.as_str().map(str::to_owned)).collect();
-        requirements.push(match expression.get("operator")?.as_str()? {
-            "In" => LabelRequirement::In(key, values),
-            "NotIn" => LabelRequirement::NotIn(key, values),
-            "Exists" => LabelRequirement::Exists(key),
-            "DoesNotExist" => LabelRequirement::NotExists(key),
-            _ => return None,
-        });
-    }
-    Some(LabelSelector { requirements })
+    LabelSelector::from_json(value?)
 }
 
 /// Parses an equality selector, such as a Service's `spec.selector`. Returns `None` if it is empty, because

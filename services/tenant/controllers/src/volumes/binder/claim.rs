@@ -22,7 +22,7 @@ impl PersistentVolumeBinder {
         &self,
         cache: &InformerCache,
         key: &ObjectKey,
-        claim: ObjectDraft<'_>,
+        mut claim: ObjectDraft<'_>,
     ) -> Vec<ReconcileAction> {
         let name = claim.text("spec.volumeName").to_owned();
         let volume = ObjectDraft::load_by_name(cache, res::VOLUMES, &name);
@@ -32,6 +32,11 @@ impl PersistentVolumeBinder {
 
         match volume {
             _ if claim.is_deleting() => Vec::new(),
+            // The claim has lost its annotation. The scheduler selects no node for it while it is Lost.
+            None if claim.text("status.phase") == "Lost" => {
+                claim.set("status.phase", "Pending");
+                vec![claim.update_status()]
+            }
             None if name.is_empty() => self.find_volume(cache, key, claim),
             None => Vec::new(),
             Some(volume) if is_reserved_for(&volume, &claim) => bind(claim, volume),

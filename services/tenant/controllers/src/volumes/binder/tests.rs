@@ -179,6 +179,17 @@ fn claim_is_lost_without_its_volume_and_recovers_with_it() {
 }
 
 #[test]
+fn a_lost_claim_is_pending_again_without_its_annotation() {
+    let annotated = |value: Value| json!({"metadata": {"annotations": {BIND_COMPLETED: value}}});
+    let mut fixture = pair(json!({"storageClassName": "late"}), json!({}));
+    fixture.edit(res::CLAIMS, "c", annotated(json!("yes")));
+    assert_eq!(phases(&mut fixture), "Lost Available");
+
+    fixture.edit(res::CLAIMS, "c", annotated(Value::Null));
+    assert_eq!(phases(&mut fixture), "Pending Available");
+}
+
+#[test]
 fn a_volume_is_free_again_when_its_claim_has_taken_another() {
     let mut fixture = pair(json!({}), json!({}));
     fixture.reconcile(res::CLAIMS, "c");
