@@ -148,7 +148,8 @@ impl Inventory {
     /// Adds an object of the built-in resource with this plural name. Other resources than [`RESOURCES`] are ignored.
     pub fn add(&mut self, resource: &str, object: &Document) {
         let Some(name) = ObjectName::parse(resource, object.namespace(), object.name()) else { return };
-        if object.is_deleting() {
+        // Other objects stay usable until they are gone, but no new pod may mount such a claim.
+        if object.is_deleting() && name.resource == CLAIMS {
             return;
         }
 

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 use api_machinery::json::{items, string_map, text};
-use api_machinery::{Document, LabelRequirement, LabelSelector, steps};
+use api_machinery::{Document, LabelSelector, steps};
 use serde_json::Value;
 
 use super::workload::Workload;
@@ -129,23 +129,7 @@ fn read_webhook(webhook: &Value) -> Option<PodWebhook> {
     Some(PodWebhook {
         name: text(&webhook["name"]).to_owned(),
         service: ObjectName::new("services", &service.namespace, &service.name),
-        namespaces: read_selector(&webhook["namespaceSelector"]),
-        pods: read_selector(&webhook["objectSelector"]),
+        namespaces: LabelSelector::from_json(&webhook["namespaceSelector"]).unwrap_or_default(),
+        pods: LabelSelector::from_json(&webhook["objectSelector"]).unwrap_or_default(),
     })
-}
-
-fn read_selector(selector: &Value) -> LabelSelector {
-    let mut parsed = LabelSelector::from_map(&string_map(&selector["matchLabels"]));
-    for expression in items(&selector["matchExpressions"]) {
-        let key = text(&expression["key"]).to_owned();
-        let values: Vec<String> =
-            items(&expression["values"]).iter().map(|value| text(value).to_owned()).collect();
-        parsed.requirements.push(match text(&expression["operator"]) {
-            "NotIn" => LabelRequirement::NotIn(key, values),
-            "Exists" => LabelRequirement::Exists(key),
-            "DoesNotExist" => LabelRequirement::NotExists(key),
-            _ => LabelRequirement::In(key, values),
-        });
-    }
-    parsed
 }

@@ -93,7 +93,8 @@ impl Workload {
 
         let holds = holds(object, spec);
         let replicas = object.get_i64("spec.replicas").unwrap_or(1);
-        let is_wanted = is_active(object) || object.label(SUSPENDED_LABEL).is_some();
+        let is_wanted =
+            is_active(object) || (object.label(SUSPENDED_LABEL).is_some() && !object.is_deleting());
         let is_due = is_wanted && replicas > 0 && !has_finished(object) && !is_replica && !is_running;
 
         let templates = object.get_array("spec.volumeClaimTemplates").iter();
