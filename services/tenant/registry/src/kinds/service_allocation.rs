@@ -13,7 +13,8 @@ use std::net::IpAddr;
 use api_kinds::kinds;
 use api_machinery::{Document, FieldPath, Gvr, Object, Status};
 use ipnet::{IpAdd, IpNet};
-use rand::RngExt;
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
 use store_mvcc::{KeyPrecondition, StoreKey, WriteOp};
 use uuid::Uuid;
@@ -113,7 +114,13 @@ pub fn reassign_service_allocations(
             continue;
         };
         let mut of_family = ranges.iter().filter(|range| range.addr().is_ipv6() == ip.is_ipv6());
-        let address = Value::from(of_family.find_map(|range| find_free_address(range, is_free))?.to_string());
+        // The preview of an undelete names the new address, so the undelete must choose the same one.
+        let mut random = StdRng::seed_from_u64(match ip {
+            IpAddr::V4(ip) => ip.to_bits().into(),
+            IpAddr::V6(ip) => ip.to_bits() as u64,
+        });
+        let free = of_family.find_map(|range| find_free_address(range, &mut random, is_free))?;
+        let address = Value::from(free.to_string());
         if index == 0 {
             service.set("spec.clusterIP", address.clone());
         }
@@ -196,7 +203,9 @@ fn allocate_addresses(
                 invalid(new, FieldPath::new(CLUSTER_IPS).invalid(json!(addresses), detail))
             })?;
         } else {
-            let free = ranges.iter().find_map(|range| find_free_address(range, |ip| !in_use(write_ctx, ip)));
+            let free = ranges
+                .iter()
+                .find_map(|range| find_free_address(range, &mut rand::rng(), |ip| !in_use(write_ctx, ip)));
             let free =
                 free.ok_or_else(|| Status::internal("failed to allocate a serviceIP: range is full"))?;
             addresses.push(free.to_string().into());
@@ -275,14 +284,18 @@ fn is_allocatable(range: &IpNet, ip: IpAddr) -> bool {
 
 /// Finds a free address: first at random in the upper band, then by scanning it, and last in the static band
 /// (KEP-3070). The scan is bounded by the number of addresses in use, regardless of the range's size.
-fn find_free_address(range: &IpNet, is_free: impl Fn(IpAddr) -> bool) -> Option<IpAddr> {
+fn find_free_address(
+    range: &IpNet,
+    random: &mut impl RngExt,
+    is_free: impl Fn(IpAddr) -> bool,
+) -> Option<IpAddr> {
     let size = 1_u128 << (range.max_prefix_len() - range.prefix_len()).min(64);
     let band = (size / 16).clamp(16, STATIC_BAND).min(size / 2);
     let address_at = |offset: u128| match range.network() {
         IpAddr::V4(first) => IpAddr::V4(first.saturating_add(offset as u32)),
         IpAddr::V6(first) => IpAddr::V6(first.saturating_add(offset)),
     };
-    let random_offsets = (0..RANDOM_ATTEMPTS).map(|_| rand::random_range(band..size));
+    let random_offsets = (0..RANDOM_ATTEMPTS).map(|_| random.random_range(band..size));
     random_offsets
         .chain(band..size)
         .chain(0..band)
@@ -402,7 +415,10 @@ mod tests {
         ] {
             let mut allocated = BTreeSet::new();
             for _ in 0..100 {
-                allocated.extend(find_free_address(&range.parse().unwrap(), |ip| !allocated.contains(&ip)));
+                let free = find_free_address(&range.parse().unwrap(), &mut rand::rng(), |ip| {
+                    !allocated.contains(&ip)
+                });
+                allocated.extend(free);
             }
             assert_eq!(allocated.len(), usable, "{range}");
         }
