@@ -3,7 +3,8 @@
 use anyhow::{Result, ensure};
 use client_rest::{ClientError, ManagerClient};
 use fleet_model::backup::{
-    CreateFork, RestoreCluster, RestorePreview, RestoreResult, RestoreWindow, Undelete, VerifiedBackup,
+    CreateFork, RequestedPoint, RestoreCluster, RestorePreview, RestoreResult, RestoreTarget, RestoreWindow,
+    Undelete, VerifiedBackup,
 };
 
 use super::confirm::counted;
@@ -88,11 +89,20 @@ pub(super) async fn run_backup_command(fleet: &FleetSession, command: BackupComm
                 allow_inconsistent_volumes: preview_args.allow_inconsistent_volumes,
             };
             let preview = client.preview_restore(org, cluster, &request).await;
+            // Only `latest` can name another state by the time that the user confirms. A time is not replaced, because
+            // a cluster that has lost data uses some revisions twice.
+            let point = match (&preview, to) {
+                (Ok(preview), RequestedPoint::State(RestoreTarget::Latest)) => {
+                    RestoreTarget::Revision(preview.point.revision).into()
+                }
+                _ => to,
+            };
             let decision = review(Change::Restore, preview, &preview_args, output_args.output)?;
             let Decision::Proceed { replace_lost_volumes } = decision else { return Ok(()) };
 
-            let result =
-                client.restore(org, cluster, &RestoreCluster { replace_lost_volumes, ..request }).await?;
+            let result = client
+                .restore(org, cluster, &RestoreCluster { point, replace_lost_volumes, ..request })
+                .await?;
             report_lost_volumes(result.lost_volumes);
             if result.rbac_withheld > 0 {
                 print_stderr(&format!(

@@ -3,16 +3,20 @@
 //! A script is never asked. It gets the warnings on standard error, needs `--yes` wherever a user is asked, and gets
 //! new volumes only with their flag.
 
+use std::collections::BTreeMap;
 use std::io::IsTerminal;
 
 use anyhow::Result;
 use client_rest::ClientError;
-use fleet_model::backup::{RestorePreview, RestoreWarning};
+use fleet_model::backup::{ChangeAction, PlannedChange, RestorePreview, RestoreWarning};
 
 use super::confirm::{confirm, counted};
 use super::login::prompt_line;
 use crate::args::{OutputFormat, PreviewArgs};
 use crate::output::{print_result, print_stderr, sanitize};
+
+/// Maximum number of workloads that are named before a change. More would hide the warnings. A dry run names all.
+const MAX_SHOWN_WORKLOADS: usize = 20;
 
 /// The change that is previewed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -62,9 +66,11 @@ pub(super) fn review(
     if let Some(preview) = &preview {
         if must_confirm && !args.confirm.yes {
             print_stderr(&summary(preview));
+            count_changes(preview).iter().for_each(|line| print_stderr(line));
         }
         preview.warnings.iter().for_each(|warning| print_stderr(&describe_warning(warning)));
         describe_volumes(preview).iter().for_each(|text| print_stderr(text));
+        describe_blocked(preview, MAX_SHOWN_WORKLOADS).iter().for_each(|line| print_stderr(line));
 
         if can_ask && preview.lost_volumes > 0 {
             let claims = counted(preview.lost_volumes, "claim");
@@ -106,8 +112,10 @@ fn describe(preview: &RestorePreview) -> String {
     let hint = (preview.lost_volumes > 0)
         .then(|| "To agree to new volumes, pass --replace-lost-volumes.".to_owned());
     std::iter::once(summary(preview))
+        .chain(list_changes(preview))
         .chain(warnings)
         .chain(describe_volumes(preview))
+        .chain(describe_blocked(preview, usize::MAX))
         .chain(hint)
         .collect::<Vec<_>>()
         .join("\n")
@@ -121,6 +129,92 @@ fn summary(preview: &RestorePreview) -> String {
         text += &format!(" Roles and bindings that are not restored without --with-rbac: {withheld}.");
     }
     text
+}
+
+fn verb(action: ChangeAction) -> &'static str {
+    match action {
+        ChangeAction::Create => "create",
+        ChangeAction::Update => "update",
+        ChangeAction::Delete => "delete",
+    }
+}
+
+/// Returns the resource type as kubectl takes it.
+fn resource_type(change: &PlannedChange) -> String {
+    match change.group.as_str() {
+        "" => change.resource.clone(),
+        group => format!("{}.{group}", change.resource),
+    }
+}
+
+/// Returns a line for each change.
+fn list_changes(preview: &RestorePreview) -> Vec<String> {
+    let to_line = |change: &PlannedChange| {
+        let namespace =
+            change.namespace.as_ref().map(|namespace| format!("{namespace}/")).unwrap_or_default();
+        sanitize(&format!("  {} {} {namespace}{}", verb(change.action), resource_type(change), change.name))
+    };
+    preview.changes.iter().map(to_line).chain(describe_unlisted(preview)).collect()
+}
+
+/// Returns a line for each action, with its number of objects of each type.
+fn count_changes(preview: &RestorePreview) -> Vec<String> {
+    let mut counts: BTreeMap<ChangeAction, BTreeMap<String, u64>> = BTreeMap::new();
+    for change in &preview.changes {
+        *counts.entry(change.action).or_default().entry(resource_type(change)).or_default() += 1;
+    }
+
+    let to_line = |(action, types): (ChangeAction, BTreeMap<String, u64>)| {
+        let types: Vec<String> = types.iter().map(|(name, count)| format!("{name} ({count})")).collect();
+        sanitize(&format!("  {}: {}", verb(action), types.join(", ")))
+    };
+    counts.into_iter().map(to_line).chain(describe_unlisted(preview)).collect()
+}
+
+/// A fleet of release 0.2.0 lists no changes at all.
+fn describe_unlisted(preview: &RestorePreview) -> Option<String> {
+    let unlisted =
+        preview.written.saturating_add(preview.deleted).saturating_sub(preview.changes.len() as u64);
+    (unlisted > 0 && !preview.changes.is_empty()).then(|| format!("  and {unlisted} more"))
+}
+
+/// Returns the lines about the workloads that will not start. Those that only lack a node share one line.
+fn describe_blocked(preview: &RestorePreview, limit: usize) -> Vec<String> {
+    if preview.blocked.is_empty() {
+        return Vec::new();
+    }
+
+    let (without_nodes, others): (Vec<_>, Vec<_>) =
+        preview.blocked.iter().partition(|workload| workload.reason == "NoNodes");
+    let mut lines = vec!["These workloads will not start:".to_owned()];
+    for workload in others.iter().take(limit) {
+        let name = format!("{} {}/{}", workload.resource, workload.namespace, workload.name);
+        lines.push(sanitize(&format!("  {name}: {}", workload.message)));
+    }
+    if !without_nodes.is_empty() {
+        let names = without_nodes
+            .iter()
+            .take(limit)
+            .map(|workload| format!("{}/{}", workload.namespace, workload.name));
+        lines.push(sanitize(&format!(
+            "  until the cluster has nodes: {}",
+            names.collect::<Vec<_>>().join(", ")
+        )));
+    }
+
+    let shown = others.len().min(limit) + without_nodes.len().min(limit);
+    let unnamed = preview.blocked_count.saturating_sub(shown as u64);
+    if unnamed > 0 {
+        lines.push(format!("  and {unnamed} more"));
+    }
+
+    let is_held = |reason: &str| matches!(reason, "Suspended" | "Gated" | "ClaimLost" | "ClaimReserved");
+    if others.iter().any(|workload| is_held(&workload.reason)) {
+        lines.push(
+            "To start the ones that are held back later, see `roadstead cluster resume --help`.".to_owned(),
+        );
+    }
+    lines
 }
 
 /// Lists the new volumes with the time of their data and their cost. Returns `None` if there are none.
@@ -219,6 +313,38 @@ mod tests {
         let expected = "New volumes from snapshots:\n  a/data: 1.5 GiB from a new snapshot, no charge from this fleet\n  \
              a/data: 1.5 GiB from the snapshot of 2026-01-02T15:00:00Z, 0.2500 EUR an hour";
         assert_eq!(describe_volumes(&preview).as_deref(), Some(expected));
+    }
+
+    #[test]
+    fn changes_are_counted_before_a_change_and_listed_in_a_dry_run() {
+        let changes = json!([
+            {"action": "create", "group": "apps", "resource": "deployments", "namespace": "a", "name": "web"},
+            {"action": "delete", "group": "", "resource": "namespaces", "name": "b"},
+        ]);
+        let preview =
+            RestorePreview { changes: serde_json::from_value(changes).unwrap(), ..preview(3, json!([])) };
+
+        let listed = ["  create deployments.apps a/web", "  delete namespaces b", "  and 2 more"];
+        assert_eq!(list_changes(&preview), listed);
+        let counted = ["  create: deployments.apps (1)", "  delete: namespaces (1)", "  and 2 more"];
+        assert_eq!(count_changes(&preview), counted);
+    }
+
+    #[test]
+    fn blocked_workloads_are_named_with_their_causes() {
+        let workload = |name: &str, reason: &str| json!({"resource": "jobs", "namespace": "a", "name": name, "reason": reason, "message": "It waits."});
+        let blocked =
+            json!([workload("x", "MissingSecret"), workload("y", "MissingSecret"), workload("z", "NoNodes")]);
+        let blocked = serde_json::from_value(blocked).unwrap();
+        let preview = RestorePreview { blocked, blocked_count: 3, ..preview(0, json!([])) };
+
+        let expected = [
+            "These workloads will not start:",
+            "  jobs a/x: It waits.",
+            "  until the cluster has nodes: a/z",
+            "  and 1 more",
+        ];
+        assert_eq!(describe_blocked(&preview, 1), expected);
     }
 
     #[test]
