@@ -28,22 +28,27 @@ mod object;
 pub mod resume;
 mod state;
 mod storage;
+#[cfg(test)]
+mod tests;
 mod tokens;
 mod webhooks;
 mod work;
 
 pub use kind::{Consent, CopyKind, CopyRules};
-pub use locks::{LEADER_ANNOTATION, ReleasedLock, release_lock};
+pub use locks::{LEADER_ANNOTATION, ReleasedLock, declared_lease, is_temporary_hook, release_lock};
 pub use marks::{
     AWAITS_WEBHOOK_GATE, EMPTY_VOLUME_GATE, HELD_LABEL, Hold, SHARED_VOLUME_ANNOTATION, SHARED_VOLUME_GATE,
     SUSPENDED_LABEL, WORKLOAD_GATES, await_webhooks, awaited_webhooks, gate_workload, has_gate,
     ungate_workload, webhook_id,
 };
 pub use object::{api_group, built_in_kind, is_built_in_group, pod_spec, pod_spec_path};
-pub use state::{SNAPSHOT_MIRROR_LABEL, is_declared, is_runtime_state, is_snapshot_mirror};
+pub use state::{
+    SNAPSHOT_MIRROR_LABEL, is_declared, is_runtime_state, is_snapshot_mirror, runtime_state_test,
+};
 pub use storage::{hold_claim, is_reserved, protect_source, reserve_volume, share_volume};
 pub use tokens::{is_automatic_token, is_join_token, is_token_secret, renew_token};
 pub use webhooks::{
-    ServiceName, admission_webhooks, called_services, matches_new_pods, required_services, selects,
+    AWAITS_SERVER_ANNOTATION, ServiceName, admission_webhooks, awaited_servers, called_services,
+    matches_new_pods, required_services, selects, set_awaited_servers, webhook_server,
 };
 pub use work::{has_finished, is_active, is_unfinished_work, suspend_finished_work, suspend_work};

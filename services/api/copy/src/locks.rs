@@ -9,9 +9,11 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use flate2::Compression;
 use flate2::read::GzDecoder;
 use flate2::write::GzEncoder;
+use serde_json::Value;
 use serde_json::value::{RawValue, to_raw_value};
 
 use crate::object::{ANNOTATIONS, LABELS, built_in_kind, remove_key, set_key};
+use crate::state::{is_declared, is_manifest_manager};
 
 /// The annotation in which older clients record an election's leader on a ConfigMap or on Endpoints.
 pub const LEADER_ANNOTATION: &str = "control-plane.alpha.kubernetes.io/leader";
@@ -65,6 +67,37 @@ pub fn release_lock(object: &mut Document) -> Option<ReleasedLock> {
         }
         _ => None,
     }
+}
+
+/// Returns the part of a Lease that its renewals do not change, if a manifest has declared the Lease.
+pub fn declared_lease(lease: &Document) -> Option<Document> {
+    if !is_declared(lease) {
+        return None;
+    }
+
+    let mut declared = lease.clone();
+    for path in HOLDER_FIELDS {
+        declared.remove(path);
+    }
+    if let Some(managers) = declared.get_mut("metadata.managedFields").and_then(Value::as_array_mut) {
+        managers.retain(is_manifest_manager);
+    }
+    Some(declared)
+}
+
+/// Returns true for an object of a Helm hook that only the Helm process which created it deletes. In a copy it would stay,
+/// and every later upgrade would fail, because the object exists.
+pub fn is_temporary_hook(object: &Document) -> bool {
+    let policies = object.annotation("helm.sh/hook-delete-policy").unwrap_or_default();
+    let holds_data = matches!(
+        object.kind(),
+        "CustomResourceDefinition" | "Namespace" | "PersistentVolume" | "PersistentVolumeClaim"
+    );
+
+    object.annotation("helm.sh/hook").is_some()
+        && policies.contains("hook-succeeded")
+        && !policies.contains("before-hook-creation")
+        && !holds_data
 }
 
 /// Helm finds a release by its labels, but reads the state from the payload: JSON, compressed and in base64.

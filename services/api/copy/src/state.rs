@@ -4,11 +4,12 @@ use api_machinery::Document;
 use api_machinery::json::text;
 use serde_json::Value;
 
-use crate::object::{api_group, built_in_kind};
+use crate::object::{api_group, is_built_in_group};
 use crate::tokens::{is_automatic_token, is_join_token};
 
 /// The label of the VolumeSnapshots, and their contents, that mirror a cluster's automatic snapshots.
 pub const SNAPSHOT_MIRROR_LABEL: &str = "disk.roadstead.dev/automatic-snapshot";
+const SNAPSHOT_GROUP: &str = "snapshot.storage.k8s.io";
 
 /// The annotations that kubectl, Helm and Argo CD give to the objects of a manifest.
 const MANIFEST_ANNOTATIONS: [&str; 4] = [
@@ -48,35 +49,47 @@ pub fn is_declared(object: &Document) -> bool {
     // A controller can pass its owner's annotations on.
     let is_controlled =
         object.get_array("metadata.ownerReferences").iter().any(|owner| owner["controller"] == true);
-    let is_from_manifest = |entry: &Value| {
-        MANIFEST_MANAGERS.contains(&text(&entry["manager"])) && text(&entry["subresource"]).is_empty()
-    };
 
     !is_controlled
         && (MANIFEST_ANNOTATIONS.iter().any(|key| object.annotation(key).is_some())
-            || object.get_array("metadata.managedFields").iter().any(is_from_manifest))
+            || object.get_array("metadata.managedFields").iter().any(is_manifest_manager))
+}
+
+/// Returns true for an entry of `managedFields` that a tool has written from a manifest.
+pub(crate) fn is_manifest_manager(entry: &Value) -> bool {
+    MANIFEST_MANAGERS.contains(&text(&entry["manager"])) && text(&entry["subresource"]).is_empty()
 }
 
 /// Returns true for an object that only mirrors an automatic snapshot. Its cluster creates and deletes it.
 pub fn is_snapshot_mirror(object: &Document) -> bool {
-    api_group(object) == "snapshot.storage.k8s.io" && object.label(SNAPSHOT_MIRROR_LABEL).is_some()
+    api_group(object) == SNAPSHOT_GROUP && object.label(SNAPSHOT_MIRROR_LABEL).is_some()
 }
 
 /// Returns true if `object` describes its own cluster's machines, addresses, keys or history, so that no copy includes it.
 pub fn is_runtime_state(object: &Document) -> bool {
-    let name = object.name();
-    match built_in_kind(object) {
+    runtime_state_test(api_group(object), object.kind()).is_some_and(|test| test(object))
+}
+
+/// Returns [`is_runtime_state`] for the objects of one kind, or `None` if it is false for all of them. A caller then
+/// need not parse these objects.
+pub fn runtime_state_test(group: &str, kind: &str) -> Option<fn(&Document) -> bool> {
+    let test: fn(&Document) -> bool = match kind {
+        _ if group == SNAPSHOT_GROUP => is_snapshot_mirror,
+        _ if !is_built_in_group(group) => return None,
         // These belong to one machine or record one occurrence, whoever has written them.
-        "Node" | "CSINode" | "VolumeAttachment" | "Event" => true,
-        "CertificateSigningRequest" | "PodCertificateRequest" | "StorageVersionMigration" => true,
-        "CSIStorageCapacity" | "Lease" | "LeaseCandidate" | "ResourceSlice" => !is_declared(object),
-        "IPAddress" => object.get_str("spec.parentRef.resource") == Some("services"),
-        "ServiceCIDR" => name == "kubernetes",
-        "ConfigMap" => {
-            name == "kube-root-ca.crt" || CONTROL_PLANE_CONFIG_MAPS.contains(&(object.namespace(), name))
-        }
-        "ClusterTrustBundle" => name.starts_with("kubernetes.io:kube-apiserver-serving:"),
-        "Secret" => is_join_token(object) || is_automatic_token(object),
-        _ => is_snapshot_mirror(object),
-    }
+        "Node" | "CSINode" | "VolumeAttachment" | "Event" => |_| true,
+        "CertificateSigningRequest" | "PodCertificateRequest" | "StorageVersionMigration" => |_| true,
+        "CSIStorageCapacity" | "Lease" | "LeaseCandidate" | "ResourceSlice" => |object| !is_declared(object),
+        "IPAddress" => |address| address.get_str("spec.parentRef.resource") == Some("services"),
+        "ServiceCIDR" => |range| range.name() == "kubernetes",
+        "ConfigMap" => is_control_plane_config_map,
+        "ClusterTrustBundle" => |bundle| bundle.name().starts_with("kubernetes.io:kube-apiserver-serving:"),
+        "Secret" => |secret| is_join_token(secret) || is_automatic_token(secret),
+        _ => return None,
+    };
+    Some(test)
+}
+
+fn is_control_plane_config_map(map: &Document) -> bool {
+    map.name() == "kube-root-ca.crt" || CONTROL_PLANE_CONFIG_MAPS.contains(&(map.namespace(), map.name()))
 }

@@ -1,10 +1,16 @@
 //! Finds the servers that an object makes the API server call: admission and conversion webhooks, and aggregated APIs.
 
+use std::collections::BTreeSet;
+
 use api_machinery::Document;
 use api_machinery::json::{items, text};
 use serde_json::Value;
 
-use crate::object::{built_in_kind, is_built_in_group};
+use crate::object::{ANNOTATIONS, built_in_kind, is_built_in_group, remove_key, set_key};
+
+/// The annotation of a webhook configuration whose servers have not responded since a copy was written. Its value is
+/// `true` for all servers, or else their [names](webhook_server), separated by commas.
+pub const AWAITS_SERVER_ANNOTATION: &str = "roadstead.dev/awaits-server";
 
 /// Identifies a Service.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -77,4 +83,41 @@ pub fn matches_new_pods(rules: &Value) -> bool {
 pub fn selects(selector: &Value, labels: &Value) -> bool {
     let selector = selector.as_object().filter(|selector| !selector.is_empty());
     selector.is_some_and(|selector| selector.iter().all(|(key, value)| labels[key] == *value))
+}
+
+/// Returns the name of an admission webhook's server: its Service as `NAMESPACE/NAME`, or else the webhook's own name.
+pub fn webhook_server(webhook: &Value) -> String {
+    match ServiceName::from_reference(&webhook["clientConfig"]["service"]) {
+        Some(ServiceName { namespace, name }) => format!("{namespace}/{name}"),
+        None => text(&webhook["name"]).to_owned(),
+    }
+}
+
+fn servers(configuration: &Document) -> BTreeSet<String> {
+    configuration.get_array("webhooks").iter().map(webhook_server).collect()
+}
+
+/// Returns the servers that [`AWAITS_SERVER_ANNOTATION`] names in a webhook configuration.
+pub fn awaited_servers(configuration: &Document) -> BTreeSet<String> {
+    match configuration.annotation(AWAITS_SERVER_ANNOTATION) {
+        None => BTreeSet::new(),
+        Some("true") => servers(configuration),
+        Some(names) => {
+            &servers(configuration) & &names.split(',').map(str::to_owned).collect::<BTreeSet<_>>()
+        }
+    }
+}
+
+/// Sets or removes [`AWAITS_SERVER_ANNOTATION`]. Servers that the configuration does not call are ignored.
+pub fn set_awaited_servers(configuration: &mut Document, awaited: &BTreeSet<String>) {
+    let servers = servers(configuration);
+    let names: Vec<&str> = servers.intersection(awaited).map(String::as_str).collect();
+
+    if names.is_empty() {
+        remove_key(configuration, ANNOTATIONS, AWAITS_SERVER_ANNOTATION);
+    } else if names.len() == servers.len() {
+        set_key(configuration, ANNOTATIONS, AWAITS_SERVER_ANNOTATION, "true");
+    } else {
+        set_key(configuration, ANNOTATIONS, AWAITS_SERVER_ANNOTATION, &names.join(","));
+    }
 }

@@ -72,9 +72,10 @@ pub fn suspend_work(object: &mut Document, rules: CopyRules) -> bool {
         "CronJob" if rules.suspends_cron_jobs => object.set("spec.suspend", true),
         "Job" if is_unfinished_work(object) => {
             object.set("spec.suspend", true);
-            // The copy has none of the Job's pods, and its `activeDeadlineSeconds` count from when it is resumed.
-            for path in ["status.active", "status.ready", "status.terminating", "status.startTime"] {
-                object.remove(path);
+            // Its `activeDeadlineSeconds` count from when it is resumed.
+            object.remove("status.startTime");
+            if !rules.suspends_cron_jobs {
+                detach_from_cron_job(object);
             }
         }
         "Pod" if is_unfinished_work(object) => {
@@ -87,4 +88,16 @@ pub fn suspend_work(object: &mut Document, rules: CopyRules) -> bool {
 
     set_key(object, LABELS, SUSPENDED_LABEL, "true");
     true
+}
+
+/// A CronJob takes a suspended Job for a running one. With the policy `Forbid` it would never start another Job, and with
+/// `Replace` it would delete this one.
+fn detach_from_cron_job(job: &mut Document) {
+    const OWNERS: &str = "metadata.ownerReferences";
+    let Some(owners) = job.get_mut(OWNERS).and_then(Value::as_array_mut) else { return };
+
+    owners.retain(|owner| owner["kind"] != "CronJob");
+    if owners.is_empty() {
+        job.remove(OWNERS);
+    }
 }

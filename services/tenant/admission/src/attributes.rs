@@ -1,4 +1,4 @@
-//! The request attributes that plug-ins receive, and their read access to the cluster.
+//! The request attributes that plug-ins receive, and their access to the cluster.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -157,7 +157,7 @@ impl AdmissionAttributes<'_> {
     }
 }
 
-/// Read access to the cluster's current state for admission plug-ins.
+/// Access to the cluster's current state for admission plug-ins.
 ///
 /// Results come from this replica's in-memory store. Writes are admitted on the leader, where the store is up
 /// to date.
@@ -213,6 +213,9 @@ pub trait ClusterLookup: Send + Sync {
     /// # Errors
     /// Returns the reason if the documents cannot be merged.
     fn merge(&self, gvr: &Gvr, live: &Document, config: &Document) -> Result<Document, String>;
+    /// Applies a JSON merge patch to a cluster-scoped object in the API server's own name. Unlike a [`SideWrite`], it is
+    /// stored whatever becomes of the request.
+    async fn patch_as_server(&self, gvr: &Gvr, name: &str, patch: Value) -> Result<(), Status>;
 }
 
 /// An update to another object that must be committed atomically with the admitted write.

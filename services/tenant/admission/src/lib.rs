@@ -52,7 +52,7 @@ pub use attributes::{
 };
 pub use certificates::may_use_signer;
 pub use chain::{AdmissionChain, AdmissionPlugin, default_chain, extended_chain};
-pub use confinement::{SHARED_VOLUME_ANNOTATION, is_cluster_volume, pod_escape};
+pub use confinement::{is_cluster_volume, pod_escape};
 pub use metrics::{
     ADMISSION_DURATION_BUCKETS, AdmissionLabels, AdmissionMetrics, AdmissionPhase, AdmissionSeries,
 };
@@ -62,6 +62,6 @@ pub use policy::{MutatingAdmissionPolicy, ValidatingAdmissionPolicy};
 pub use quota::{QuotaEvaluator, is_ignored_by_quota};
 pub use reinvocation::ReinvocationContext;
 pub use webhook::{
-    AWAITS_SERVER_ANNOTATION, BadWebhookCall, MutatingAdmissionWebhook, ValidatingAdmissionWebhook,
-    WebhookMetrics, WebhookSource, call_with_span, client_error_message,
+    BadWebhookCall, MutatingAdmissionWebhook, ValidatingAdmissionWebhook, WebhookMetrics, WebhookSource,
+    call_with_span, client_error_message,
 };

@@ -7,6 +7,7 @@ use api_kinds::{defaults, kinds};
 use api_machinery::{Document, Gvk, Gvr, Object, Status};
 use async_trait::async_trait;
 use jiff::Timestamp;
+use parking_lot::Mutex;
 use serde_json::Value;
 use tenant_client::{AuthorizationDecision, Authorizer, RequestAttributes, SharedAuthorizer, UserInfo};
 
@@ -21,6 +22,8 @@ pub(crate) struct FakeCluster {
     objects: BTreeMap<(String, String, String), Arc<Object>>,
     revision: u64,
     pub(crate) settings: Option<Arc<crate::AdmissionSettings>>,
+    /// The patches that plug-ins have sent. They are not applied.
+    pub(crate) patches: Mutex<Vec<Value>>,
 }
 
 pub(crate) fn gvr(text: &str) -> Gvr {
@@ -101,6 +104,10 @@ impl ClusterLookup for FakeCluster {
     fn merge(&self, requested: &Gvr, live: &Document, config: &Document) -> Result<Document, String> {
         let resource = kinds().resource(requested).ok_or("unknown")?;
         api_patch::merge(resource.message, None, live, config).map_err(|cause| cause.to_string())
+    }
+    async fn patch_as_server(&self, _gvr: &Gvr, _name: &str, patch: Value) -> Result<(), Status> {
+        self.patches.lock().push(patch);
+        Ok(())
     }
 }
 

@@ -56,6 +56,10 @@ struct LegacyClaims {
     #[serde(rename = "kubernetes.io/serviceaccount/service-account.uid")]
     account_uid: String,
     sub: String,
+    /// RS256 signs equal claims alike. Without this ID, a Secret that is created again would revive the token that its
+    /// deletion has revoked.
+    #[serde(default)]
+    jti: String,
 }
 
 impl TokenIssuer {
@@ -74,6 +78,7 @@ impl TokenIssuer {
             account: account.name.to_string(),
             account_uid: account.uid.to_string(),
             sub: format!("system:serviceaccount:{namespace}:{}", account.name),
+            jti: uuid::Uuid::new_v4().to_string(),
         })
     }
 }
@@ -132,4 +137,22 @@ pub(crate) fn authenticate(
         .is_some_and(|listed| listed.iter().any(|entry| entry["name"] == secret));
     let user = UserInfo { uid: account_uid, ..UserInfo::service_account(&namespace, &account) };
     Ok((user, is_listed.then_some(AUTO_GENERATED_WARNING)))
+}
+
+#[cfg(test)]
+mod tests {
+    use api_machinery::{Document, Object};
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_secret_that_is_created_again_gets_another_token() {
+        let account = Document::from_value(json!({"metadata": {"namespace": "a", "name": "ci"}})).unwrap();
+        let account = Object::from_document(&account).unwrap();
+        let issuer = TokenIssuer::generate_rsa().unwrap();
+
+        let [first, second] = [(); 2].map(|()| issuer.sign_legacy(&account.header, "ci-token").unwrap());
+        assert_ne!(first, second);
+    }
 }

@@ -15,7 +15,9 @@ use parking_lot::Mutex;
 use store_mvcc::{AppliedOp, StoreKey, StoredEntry, StoredValue, Term, WriteCommand, WriteOp};
 use store_raft::{RaftGroup, WriteError};
 use tenant_admission::{AdmissionPlugin, ClusterLookup};
-use tenant_client::{AuthorizationTarget, Authorizer, RequestAttributes, SharedAuthorizer};
+use tenant_client::{
+    AuthorizationTarget, Authorizer, PatchRequest, RequestAttributes, SharedAuthorizer, UserInfo,
+};
 use tenant_outbound::Outbound;
 use tenant_request_budget::{estimate, reserve_and_offload};
 
@@ -360,6 +362,14 @@ impl ClusterLookup for Registry {
             }
         }
         Ok(documents)
+    }
+    async fn patch_as_server(&self, gvr: &Gvr, name: &str, patch: serde_json::Value) -> Result<(), Status> {
+        let ctx = RequestContext {
+            field_manager: "kube-apiserver".to_owned(),
+            exempt: true,
+            ..RequestContext::for_user(UserInfo::component("system:apiserver"))
+        };
+        self.patch(&ctx, gvr, None, name, &PatchRequest::Merge(patch)).await.map(drop)
     }
     fn resource_of(&self, kind: &Gvk) -> Option<(Gvr, bool)> {
         self.by_kind(kind).map(|resource| (resource.gvr.clone(), resource.namespaced))

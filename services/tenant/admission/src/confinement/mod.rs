@@ -8,6 +8,7 @@
 #[cfg(test)]
 mod tests;
 
+use api_copy::SHARED_VOLUME_ANNOTATION;
 use api_machinery::json::items;
 use api_machinery::{Document, Gvr, Object, Status};
 use async_trait::async_trait;
@@ -16,8 +17,6 @@ use serde_json::Value;
 use crate::attributes::{AdmissionAttributes, AdmissionOperation, ClusterLookup, SideWrite};
 use crate::chain::AdmissionPlugin;
 
-/// The annotation of a PersistentVolume outside the cluster that confined pods may use. Its value is `true`.
-pub const SHARED_VOLUME_ANNOTATION: &str = "roadstead.dev/shared-with-fork";
 /// The annotation of a Node that enforces the setting.
 const CONFINES_PODS: &str = "roadstead.dev/confines-pods";
 /// The annotation of a `local-path` volume.

@@ -9,7 +9,7 @@ use tenant_outbound::{CallLimits, Destination, Outbound, OutboundError};
 use tokio::time::Instant;
 
 use super::hook::ParsedWebhook;
-use super::review;
+use super::{review, startup};
 use crate::attributes::AdmissionAttributes;
 use crate::matching::MatchedResource;
 
@@ -140,7 +140,7 @@ pub(crate) async fn call(
     }
     let result =
         review::parse_decision(version, &uid, &hook.name, mutating, response.body()).map_err(unusable)?;
-    hook.startup.record_response();
+    startup::record_response(hook, attributes.lookup, mutating).await;
 
     for (key, value) in result.annotations {
         attributes.annotations.add(format!("{}/{key}", hook.name), value);

@@ -45,7 +45,7 @@ pub(crate) fn parse_all(configuration: &Object) -> Vec<ParsedWebhook> {
     let mut name_counts: HashMap<String, usize> = HashMap::new();
     let hooks = configuration.field("webhooks").unwrap_or_default();
     let hooks = hooks.as_array().map_or(&[][..], Vec::as_slice);
-    let awaits_server = startup::is_annotated(configuration);
+    let awaited = startup::awaited(configuration);
 
     let parse = |hook: &Value| {
         let text = |name: &str| hook.get(name).and_then(Value::as_str).unwrap_or_default();
@@ -78,7 +78,7 @@ pub(crate) fn parse_all(configuration: &Object) -> Vec<ParsedWebhook> {
             version: versions.into_iter().find_map(supported),
             reinvoke_if_needed: text("reinvocationPolicy") == "IfNeeded",
             breaker: CircuitBreaker::default(),
-            startup: ServerStartup::new(awaits_server),
+            startup: ServerStartup::new(hook, &awaited),
         }
     };
     hooks.iter().map(parse).collect()

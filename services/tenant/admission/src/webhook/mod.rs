@@ -3,7 +3,7 @@
 //! Mutating webhooks are called sequentially in name order, each with the previous one's result. Validating
 //! webhooks are called concurrently. `review` builds requests and interprets responses, `call` makes the HTTP
 //! call, and [`crate::matching`] selects the webhooks for a request. The circuit `breaker` keeps an
-//! unresponsive webhook from blocking many requests, and `startup` keeps a fork's webhooks from blocking their own
+//! unresponsive webhook from blocking many requests, and `startup` keeps a copy's webhooks from blocking their own
 //! servers.
 //!
 //! Upstream: `apiserver/pkg/admission/plugin/webhook/{generic,mutating,validating}`.
@@ -45,7 +45,6 @@ pub use call::{call_with_span, client_error_message};
 pub use metrics::WebhookMetrics;
 pub use problems::{BadWebhookCall, WebhookSource};
 pub(crate) use review::user_info;
-pub use startup::AWAITS_SERVER_ANNOTATION;
 
 const MUTATING: Gvr = Gvr::new("admissionregistration.k8s.io", "v1", "mutatingwebhookconfigurations");
 const VALIDATING: Gvr = Gvr::new("admissionregistration.k8s.io", "v1", "validatingwebhookconfigurations");

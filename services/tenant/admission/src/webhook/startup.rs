@@ -1,51 +1,91 @@
-//! Lets the servers of a fork's webhooks start, although no webhook can respond until they have.
+//! Lets the servers of a copy's webhooks start, although no webhook can respond until they have.
 //!
-//! A fork has its source's webhook configurations, but at first no nodes and no pods. Its configurations therefore have
-//! an annotation. Until such a webhook has responded once, a failed call does not reject the requests that a node or a
-//! webhook's server needs. All other requests obey the webhook's failure policy.
+//! A fork has its source's webhook configurations, but at first no nodes and no pods. A restore or an undelete can bring
+//! back a server without its pods. Such configurations have an annotation. Until the server has responded once, a failed
+//! call does not reject the requests that a node or a webhook's server needs. All other requests obey the webhook's
+//! failure policy.
 //!
 //! Switching the policy to `Ignore` would let the application's pods start without their sidecars and checks. The first
-//! response is remembered only in memory, because storing it would need a controller that edits the tenant's
-//! configurations.
+//! response removes the server from the annotation, so that no later leader makes the exception again.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use api_machinery::json::items;
+use api_copy::{AWAITS_SERVER_ANNOTATION, awaited_servers, selects, set_awaited_servers, webhook_server};
 use api_machinery::{Document, Gvr, Object};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::hook::ParsedWebhook;
 use super::{MUTATING, VALIDATING};
-use crate::attributes::{AdmissionAttributes, AdmissionOperation};
+use crate::attributes::{AdmissionAttributes, AdmissionOperation, ClusterLookup};
 use crate::yield_timer::YieldTimer;
-
-/// The annotation of a webhook configuration whose servers may never have run in this cluster. Its value is `true`.
-pub const AWAITS_SERVER_ANNOTATION: &str = "roadstead.dev/awaits-server";
 
 /// Nodes join through objects in these namespaces, and the cluster's own network and DNS run there.
 const SYSTEM_NAMESPACES: [&str; 2] = ["kube-public", "kube-system"];
 const SERVICES: Gvr = Gvr::core("services");
+/// Several servers of one configuration can respond at once. If all attempts conflict, the next response tries again.
+const MAX_PATCH_ATTEMPTS: usize = 3;
 
-/// Records whether one webhook still waits for its server. It is not stored, so the wait begins again when the control
-/// plane restarts or the configuration changes.
+/// Records whether one webhook still waits for its server.
 pub(crate) struct ServerStartup {
-    is_waiting: AtomicBool,
+    /// The server's name, if the stored configuration awaits it.
+    awaited_server: Option<String>,
+    has_responded: AtomicBool,
 }
 
 impl ServerStartup {
-    pub(crate) fn new(is_annotated: bool) -> ServerStartup {
-        ServerStartup { is_waiting: AtomicBool::new(is_annotated) }
+    pub(super) fn new(hook: &Value, awaited: &BTreeSet<String>) -> ServerStartup {
+        let awaited_server = awaited.get(&webhook_server(hook)).cloned();
+        ServerStartup { awaited_server, has_responded: AtomicBool::new(false) }
     }
 
-    pub(crate) fn record_response(&self) {
-        self.is_waiting.store(false, Ordering::Release);
+    fn is_waiting(&self) -> bool {
+        self.awaited_server.is_some() && !self.has_responded.load(Ordering::Acquire)
     }
 }
 
-pub(super) fn is_annotated(configuration: &Object) -> bool {
-    let annotations = configuration.field("metadata.annotations");
-    annotations.is_some_and(|annotations| annotations[AWAITS_SERVER_ANNOTATION] == "true")
+/// Returns the servers that `configuration` awaits.
+pub(super) fn awaited(configuration: &Object) -> BTreeSet<String> {
+    let annotations = configuration.field("metadata.annotations").unwrap_or_default();
+    if annotations.get(AWAITS_SERVER_ANNOTATION).is_none() {
+        return BTreeSet::new();
+    }
+    configuration.to_document().map(|configuration| awaited_servers(&configuration)).unwrap_or_default()
+}
+
+/// Ends the wait for the server of `hook`, and stores that before the request goes on.
+pub(super) async fn record_response(hook: &ParsedWebhook, lookup: &dyn ClusterLookup, is_mutating: bool) {
+    let Some(server) = &hook.startup.awaited_server else { return };
+    hook.startup.has_responded.store(true, Ordering::Release);
+
+    let gvr = if is_mutating { MUTATING } else { VALIDATING };
+    for _ in 0..MAX_PATCH_ATTEMPTS {
+        let stored = lookup.get(&gvr, None, &hook.configuration);
+        let Some(patch) = stored.and_then(|stored| response_patch(&stored, server)) else { return };
+        match lookup.patch_as_server(&gvr, &hook.configuration, patch).await {
+            Ok(()) => return,
+            Err(status) if status.is_conflict() => {}
+            Err(status) => {
+                tracing::info!(webhook = %hook.name, error = %status, "failed to record a webhook's first response");
+                return;
+            }
+        }
+    }
+}
+
+/// Returns the patch that removes `server` from the annotation, or `None` if it is not there.
+fn response_patch(configuration: &Object, server: &str) -> Option<Value> {
+    let mut document = configuration.to_document().ok()?;
+    let mut awaited = awaited_servers(&document);
+    if !awaited.remove(server) {
+        return None;
+    }
+
+    set_awaited_servers(&mut document, &awaited);
+    Some(json!({"metadata": {
+        "resourceVersion": configuration.header.revision.to_string(),
+        "annotations": {AWAITS_SERVER_ANNOTATION: document.annotation(AWAITS_SERVER_ANNOTATION)},
+    }}))
 }
 
 /// Decides for one request whether it may go on after a failed call. It decides once, however many calls fail.
@@ -60,7 +100,7 @@ impl StartupExemption {
         attributes: &AdmissionAttributes<'_>,
         object: Option<&Document>,
     ) -> bool {
-        let applies = hook.startup.is_waiting.load(Ordering::Acquire)
+        let applies = hook.startup.is_waiting()
             && *self.0.get_or_init(|| is_needed_by_servers(attributes, object)).await;
         if applies {
             attributes
@@ -83,13 +123,14 @@ async fn is_needed_by_servers(attributes: &AdmissionAttributes<'_>, object: Opti
     let Some(pod) = object.filter(|_| creates_pod) else { return !services.is_empty() };
 
     // Another pod of that namespace would run for good without the changes and checks of the webhooks.
+    let labels = pod.get("metadata.labels").unwrap_or(&Value::Null);
     let mut yield_timer = YieldTimer::new();
     for name in &services {
         yield_timer.yield_if_due().await;
         let service = attributes.lookup.get(&SERVICES, Some(namespace), name);
         if service
             .and_then(|service| service.field("spec.selector"))
-            .is_some_and(|selector| selects(&selector, pod))
+            .is_some_and(|selector| selects(&selector, labels))
         {
             return true;
         }
@@ -97,7 +138,7 @@ async fn is_needed_by_servers(attributes: &AdmissionAttributes<'_>, object: Opti
     false
 }
 
-/// Returns the names of the Services in the request's namespace that serve an annotated configuration. One webhook may
+/// Returns the names of the Services in the request's namespace that a configuration awaits. One webhook may
 /// block the server of another, so all configurations count.
 async fn server_services(attributes: &AdmissionAttributes<'_>) -> BTreeSet<String> {
     let mut yield_timer = YieldTimer::new();
@@ -106,18 +147,10 @@ async fn server_services(attributes: &AdmissionAttributes<'_>) -> BTreeSet<Strin
         [MUTATING, VALIDATING].iter().flat_map(|gvr| attributes.lookup.list(gvr, None)).collect::<Vec<_>>()
     {
         yield_timer.yield_if_due().await;
-        let Some(hooks) = is_annotated(&configuration).then(|| configuration.field("webhooks")).flatten()
-        else {
-            continue;
-        };
-        let services = items(&hooks).iter().map(|hook| &hook["clientConfig"]["service"]);
-        let local = services.filter(|service| service["namespace"] == attributes.namespace);
-        names.extend(local.filter_map(|service| service["name"].as_str().map(str::to_owned)));
+        for server in awaited(&configuration) {
+            let local = server.split_once('/').filter(|(namespace, _)| *namespace == attributes.namespace);
+            names.extend(local.map(|(_, name)| name.to_owned()));
+        }
     }
     names
-}
-
-fn selects(selector: &Value, pod: &Document) -> bool {
-    let selector = selector.as_object().filter(|selector| !selector.is_empty());
-    selector.is_some_and(|selector| selector.iter().all(|(key, value)| pod.label(key) == value.as_str()))
 }

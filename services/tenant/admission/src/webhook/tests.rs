@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use api_copy::AWAITS_SERVER_ANNOTATION;
 use api_machinery::{Document, Status};
 use base64::Engine;
 use bytes::Bytes;
@@ -12,7 +13,7 @@ use serde_json::{Value, json};
 use tenant_outbound::testing::{FakeServiceDirectory, TlsServer};
 use tenant_outbound::{ClusterOutbound, EgressConfig, EgressDialer};
 
-use super::{AWAITS_SERVER_ANNOTATION, MutatingAdmissionWebhook, ValidatingAdmissionWebhook, WebhookMetrics};
+use super::{MutatingAdmissionWebhook, ValidatingAdmissionWebhook, WebhookMetrics};
 use crate::attributes::AdmissionOperation;
 use crate::chain::{AdmissionChain, AdmissionPlugin};
 use crate::testing::{FakeCluster, assert_outcome, request};
@@ -623,5 +624,23 @@ async fn a_forks_webhook_fails_closed_once_it_has_responded() {
     {
         server.outbound.set_confined(!is_reachable);
         assert_outcome(create(&chain, &cluster, "v1/nodes", "", "").await, expected, expected);
+    }
+}
+
+#[tokio::test]
+async fn the_first_response_is_stored_even_if_it_denies_the_request() {
+    let server = TestWebhookServer::start().await;
+    let hook = server.hook("a.example.com", "/deny", json!({}));
+    let removal =
+        json!({"metadata": {"resourceVersion": "2", "annotations": {AWAITS_SERVER_ANNOTATION: null}}});
+
+    for configurations in [MUTATING, VALIDATING] {
+        for (awaits_server, expected) in [(true, vec![removal.clone()]), (false, Vec::new())] {
+            let cluster = cluster_with_server(configurations, hook.clone(), awaits_server);
+            let outcome = create(&webhook_chain(&server.outbound), &cluster, "v1/nodes", "", "").await;
+
+            assert_outcome(outcome, "not on a Friday", configurations);
+            assert_eq!(*cluster.patches.lock(), expected, "{configurations}");
+        }
     }
 }

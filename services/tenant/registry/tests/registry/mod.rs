@@ -7,6 +7,7 @@ mod custom;
 mod dual_stack;
 mod extension;
 mod go_forms;
+mod leases;
 mod messages;
 mod pods;
 mod reads;
