@@ -7,6 +7,7 @@ use base_ids::{CellId, ClusterId};
 use futures::future::BoxFuture;
 use store_mvcc::Revision;
 use store_raft::RaftGroup;
+use tenant_admission::AdmissionSettings;
 use tenant_apiserver::{ControlPlane, SharedAccess};
 
 use crate::{ClusterBackupState, DestinationId, HistoryConflict};
@@ -19,6 +20,10 @@ pub trait OpenCluster: Send + Sync {
     fn id(&self) -> ClusterId;
     fn group(&self) -> &RaftGroup;
     fn plane(&self) -> &Arc<ControlPlane>;
+    /// Returns the settings with which the cluster's API server admits requests.
+    fn admission_settings(&self) -> Option<Arc<AdmissionSettings>> {
+        self.plane().registry().applied_admission_settings()
+    }
     fn backup(&self) -> &Arc<ClusterBackupState>;
     /// Returns the share to which the cluster's CPU time and memory are charged.
     fn share(&self) -> &TenantShare;

@@ -1,16 +1,20 @@
 //! Plans a restore, an undelete or a fork without writing it. Any replica can do so, while the controllers run.
 
+mod lists;
+
 use std::sync::Arc;
 
+use api_copy::blocked::Inventory;
 use base_clock::Timestamp;
 use base_ids::ClusterId;
 use fleet_model::backup::{
     PreviewAction, PreviewVolume, RestorePreview, RestorePreviewQuery, RestoreTarget, RestoreWarning,
 };
 use store_backup::{RestorePoint, RestoredState};
-use store_mvcc::{KeySpace, KeySpaceLimits, Revision, WriteOp};
+use store_mvcc::{KeySpace, KeySpaceLimits, Revision};
 use tenant_restore::{PlanWarning, PlannedVolume, RestorePlan};
 
+use self::lists::{ChangeList, list_blocked, list_changes};
 use crate::jobs::{Job, JobKind};
 use crate::restore::{self, RestoreKind};
 use crate::{BackupService, OpenCluster, RestoreError};
@@ -42,6 +46,8 @@ pub(crate) async fn preview(
         source_space = Some(source.group().space().clone());
     }
 
+    let gets_nodes =
+        matches!(&query.action, PreviewAction::Fork { machines, .. } if machines.nodes > Some(0));
     let (kind, space, past_state) = match query.action {
         PreviewAction::Restore { point, with_rbac } => {
             let space = writable()?.group().space().clone();
@@ -68,11 +74,21 @@ pub(crate) async fn preview(
     };
 
     let now = backups.clock.now();
-    let admission = hosted.and_then(|hosted| hosted.plane().registry().applied_admission_settings());
+    let admission = hosted.and_then(OpenCluster::admission_settings);
+    let confines_pods = match kind {
+        RestoreKind::Fork { .. } => !choices.allow_outbound && !choices.allow_unconfined_pods,
+        _ => admission.as_ref().is_some_and(|settings| settings.require_confined_pods),
+    };
     let volume_quota_gib = hosted.and_then(OpenCluster::volume_quota_gib);
     let plan = move || {
         let mut plan = restore::plan(&kind, choices, &space, &past_state, now)?;
-        plan.check_pod_security(&base_fair_cpu::without_permit(|| space.entries()), admission.as_deref());
+        let current = base_fair_cpu::without_permit(|| space.entries());
+        plan.check_pod_security(&current, admission.as_deref());
+        let mut inventory = plan.inventory(&current, &past_state.entries, confines_pods);
+        if gets_nodes {
+            inventory.has_nodes();
+        }
+
         let volumes = match source_space {
             Some(source) if takes_snapshots => {
                 restore::require_volume_quota(&plan, &source, volume_quota_gib)
@@ -87,7 +103,9 @@ pub(crate) async fn preview(
             None => Ok(()),
         };
 
-        let preview = volumes.and(check_quota(&kind, &space, &plan)).map(|()| describe(plan, &past_state));
+        let preview = volumes
+            .and(check_quota(&kind, &space, &plan))
+            .map(|()| describe(&kind, plan, inventory, &past_state));
         base_fair_cpu::without_permit(|| drop(past_state));
         preview
     };
@@ -103,8 +121,17 @@ fn check_quota(kind: &RestoreKind, space: &KeySpace, plan: &RestorePlan) -> Resu
     }
 }
 
-fn describe(plan: RestorePlan, past_state: &RestoredState) -> RestorePreview {
-    let written = plan.ops.iter().filter(|op| matches!(op, WriteOp::Put { .. })).count();
+fn describe(
+    kind: &RestoreKind,
+    plan: RestorePlan,
+    inventory: Inventory,
+    past_state: &RestoredState,
+) -> RestorePreview {
+    let ChangeList { written, deleted, changes } = list_changes(&plan.ops);
+    // An undelete leaves the cluster's other workloads as they are.
+    let only_in = matches!(kind, RestoreKind::Undelete { .. }).then_some(plan.ops.as_slice());
+    let (blocked, blocked_count) = list_blocked(inventory, only_in);
+
     let to_warning = |PlanWarning { reason, message, count, objects }| RestoreWarning {
         category: reason.category().to_owned(),
         reason: format!("{reason:?}"),
@@ -117,17 +144,17 @@ fn describe(plan: RestorePlan, past_state: &RestoredState) -> RestorePreview {
             revision: past_state.at.revision.0,
             time: Timestamp::from_millisecond(past_state.at.at_ms).unwrap_or_default(),
         },
-        written: written as u64,
-        deleted: (plan.ops.len() - written) as u64,
+        written,
+        deleted,
         rbac_withheld: plan.rbac_withheld as u64,
         lost_volumes: plan.lost_volumes,
         warnings: plan.warnings.into_iter().map(to_warning).collect(),
         volumes: plan.volumes.into_iter().map(to_preview_volume).collect(),
         currency: None,
         pools: Vec::new(),
-        changes: Vec::new(),
-        blocked: Vec::new(),
-        blocked_count: 0,
+        changes,
+        blocked,
+        blocked_count,
     }
 }
 

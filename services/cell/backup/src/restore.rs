@@ -669,6 +669,9 @@ async fn write_in_batches(
             let replaced = group.space().get(op.key());
             bytes += OP_OVERHEAD_BYTES + op.size_bytes() + replaced.map_or(0, |entry| entry.value.len());
             match op {
+                // Users are told numbers of objects. All node ports together do not fill a batch, so the first batch
+                // still shows that the job has begun.
+                _ if tenant_restore::is_internal(&op.key().collection) => {}
                 WriteOp::Put { .. } => updated_job.written += 1,
                 WriteOp::Delete { .. } => updated_job.deleted += 1,
             }

@@ -1,5 +1,7 @@
 //! Tests the limits of jobs and the resumption of restores, with clusters in memory and backups in a directory.
 
+mod previews;
+
 use std::alloc::System;
 use std::assert_matches;
 use std::hint::black_box;
@@ -54,6 +56,9 @@ impl OpenCluster for TestCluster {
     }
     fn plane(&self) -> &Arc<ControlPlane> {
         unreachable!("only views need an API server")
+    }
+    fn admission_settings(&self) -> Option<Arc<tenant_admission::AdmissionSettings>> {
+        None
     }
     fn backup(&self) -> &Arc<ClusterBackupState> {
         &self.backup

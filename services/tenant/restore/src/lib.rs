@@ -12,6 +12,7 @@
 //!
 //! Not here: I/O. `store/backup` reads the past state, and `cell/backup` applies a plan.
 
+mod blocked;
 mod deletions;
 mod review;
 mod rules;
