@@ -36,6 +36,7 @@ mod restrictions;
 mod runner;
 mod scaling;
 mod services;
+mod snapshot_sets;
 mod volumes;
 
 pub use boot_logs::{BootLogError, MachineBootLog};
@@ -59,6 +60,7 @@ pub use pool_control::PoolControl;
 pub use pools::pool_id;
 pub use preview::{MachineDisruption, ProposedChange};
 pub use runner::{CloudControllerConfig, CloudControllerHandle, run};
+pub use snapshot_sets::{RecordedSet, is_snapshot_for, recorded_sets};
 pub use volumes::DRIVER as VOLUME_DRIVER;
 pub use volumes::{
     FAILED_CONDITION as VOLUME_FAILED_CONDITION, SNAPSHOT_FAILED_CONDITION, is_being_restored,

@@ -164,6 +164,13 @@ impl CloudControllerHandle {
             state.balancer_errors.iter().filter(|(service, _)| state.services.contains_key(*service));
         Some(errors.take(limit).map(|(service, message)| (service.clone(), message.clone())).collect())
     }
+    /// Returns the latest scheduled snapshot sets that are not from one moment: for each, `namespace/name` of one of its
+    /// claims, and the cause. Returns `None` if the controllers are not running.
+    pub fn separate_snapshot_sets(&self) -> Option<Vec<(String, String)>> {
+        let context = self.context.borrow().upgrade()?;
+        let state = context.state.lock();
+        Some(state.separate_snapshot_sets.clone())
+    }
 }
 
 /// A work queue key.
@@ -241,6 +248,8 @@ pub(crate) struct CloudState {
     pub volume_job_lock: Arc<tokio::sync::Mutex<()>>,
     /// The snapshots that users have deleted, until the volume controller has enqueued them.
     pub deleted_snapshots: Vec<ClientToken>,
+    /// See [`CloudControllerHandle::separate_snapshot_sets`].
+    pub separate_snapshot_sets: Vec<(String, String)>,
     /// The reason why a network cannot be deleted.
     pub network_error: Option<String>,
     /// For each pool in backoff: when it ends, and the number of failures.

@@ -34,6 +34,14 @@ pub struct ClusterVolume {
     /// The ID of the volume of a snapshot. Absent if that is not known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub source_volume: Option<String>,
+    /// The ID of the set of snapshots that are taken and deleted together. Only scheduled snapshots and those for forks
+    /// have one, since release 0.3.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub set: Option<String>,
+    /// The state of the set: `one_moment`, `separate` if a pod may have written between its snapshots, `pending` while
+    /// that is not known, or `incomplete` if it has lost a member.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub consistency: Option<String>,
 }
 
 impl ClusterVolume {

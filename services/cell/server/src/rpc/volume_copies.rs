@@ -2,7 +2,8 @@
 
 use api_machinery::{Document, Object};
 use cloud_controllers::{
-    LedgerEntry, LedgerResource, SNAPSHOT_FAILED_CONDITION, VOLUME_FAILED_CONDITION, is_being_restored,
+    LedgerEntry, LedgerResource, RecordedSet, SNAPSHOT_FAILED_CONDITION, SetConsistency,
+    VOLUME_FAILED_CONDITION, is_being_restored, is_snapshot_for, recorded_sets,
 };
 use fleet_model::VolumeCopy;
 use fleet_model::volume_snapshots::{CopyProgress, VolumeCopyQuery};
@@ -34,10 +35,11 @@ pub(crate) async fn progress(
         .filter_map(|entry| serde_json::from_slice(&entry.value.body).ok())
         .collect();
 
+    let sets = recorded_sets(&entries);
     let progress_of = |copy: &VolumeCopy| {
         let claim = read_claim(space, &copy.claim);
         match copy.source == hosted.id() {
-            true => snapshot_progress(copy, &entries, &claim),
+            true => snapshot_progress(copy, &entries, &sets, &claim),
             false if is_being_restored(&claim) => pending(&claim, VOLUME_FAILED_CONDITION),
             false => CopyProgress::Finished,
         }
@@ -54,21 +56,42 @@ fn read_claim(space: &KeySpace, name: &str) -> Document {
     object.and_then(|object| object.to_document().ok()).unwrap_or_default()
 }
 
-fn snapshot_progress(copy: &VolumeCopy, entries: &[LedgerEntry], claim: &Document) -> CopyProgress {
-    let mut existing = entries.iter().filter(|entry| !entry.is_deleting());
-    let snapshot = existing.clone().find(|entry| match &copy.snapshot_token {
-        Some(token) => entry.token.as_str() == token,
-        None => entry.snapshot_origin().is_some() && entry.id() == copy.snapshot_id.as_deref(),
-    });
-    let is_ready = snapshot.and_then(LedgerEntry::snapshot_origin).is_some_and(|origin| origin.is_ready);
-    if let Some(id) = snapshot.and_then(LedgerEntry::id).filter(|_| is_ready) {
-        return CopyProgress::SnapshotReady { id: id.to_owned() };
+fn snapshot_progress(
+    copy: &VolumeCopy,
+    entries: &[LedgerEntry],
+    sets: &[RecordedSet<'_>],
+    claim: &Document,
+) -> CopyProgress {
+    for set in sets {
+        let Some(snapshot) = set.members.iter().find(|member| is_snapshot_for(member, copy)) else {
+            continue;
+        };
+
+        // The fork's preview has already judged an earlier snapshot that it chose.
+        let needs_one_moment = copy.snapshot_token.is_some() && !copy.allow_inconsistent;
+        if let Some(record) = set.record()
+            && needs_one_moment
+            && set.consistency() == Some(SetConsistency::Separate)
+        {
+            return CopyProgress::NotFromOneMoment { reason: truncate_message(&record.cause) };
+        }
+
+        let is_ready = match copy.snapshot_token {
+            Some(_) => set.is_usable(),
+            None => snapshot.snapshot_origin().is_some_and(|origin| origin.is_ready),
+        };
+        return match snapshot.id().filter(|_| is_ready) {
+            Some(id) => CopyProgress::SnapshotReady { id: id.to_owned() },
+            None => pending(claim, SNAPSHOT_FAILED_CONDITION),
+        };
     }
 
-    let has_volume = existing.any(|entry| {
-        matches!(entry.resource, LedgerResource::Volume { .. }) && entry.id() == Some(&copy.volume_id)
+    let has_volume = entries.iter().any(|entry| {
+        matches!(entry.resource, LedgerResource::Volume { .. })
+            && entry.id() == Some(&copy.volume_id)
+            && !entry.is_deleting()
     });
-    match snapshot.is_some() || (has_volume && copy.snapshot_token.is_some()) {
+    match has_volume && copy.snapshot_token.is_some() {
         true => pending(claim, SNAPSHOT_FAILED_CONDITION),
         false => CopyProgress::VolumeGone,
     }
@@ -79,5 +102,52 @@ fn pending(claim: &Document, condition_type: &str) -> CopyProgress {
         claim.get_array("status.conditions").iter().find(|condition| condition["type"] == condition_type);
     CopyProgress::Pending {
         problem: condition.and_then(|condition| condition["message"].as_str()).map(truncate_message),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn member(token: &str, consistency: &str, is_ready: bool) -> LedgerEntry {
+        let origin = json!({
+            "reason": "fork", "volumeId": "v", "claim": "a/data", "zone": "a", "isBlock": false, "isReady": is_ready,
+            "set": {"id": "s", "size": 2, "consistency": consistency, "cause": "no pause"},
+        });
+        let time = "2027-01-01T00:00:00Z";
+        let entry = json!({
+            "token": token, "provider": "fake", "createdAt": time, "phase": {"created": {"id": token, "at": time}},
+            "resource": {"snapshot": {"snapshot": "a/data", "sizeBytes": 1, "retain": false, "origin": origin}},
+        });
+        serde_json::from_value(entry).unwrap()
+    }
+
+    #[test]
+    fn a_fork_gets_a_snapshot_only_with_its_whole_set_from_one_moment() {
+        let waiting = || CopyProgress::Pending { problem: None };
+        let ready = || CopyProgress::SnapshotReady { id: "f-0-r1".to_owned() };
+        let refused = CopyProgress::NotFromOneMoment { reason: "no pause".to_owned() };
+        for (consistency, is_other_ready, allow_inconsistent, expected) in [
+            ("oneMoment", Some(true), false, ready()),
+            ("oneMoment", Some(false), false, waiting()),
+            ("oneMoment", None, false, waiting()),
+            ("separate", Some(true), false, refused),
+            ("separate", Some(true), true, ready()),
+            ("separate", Some(false), true, waiting()),
+        ] {
+            let mut entries = vec![member("f-0-r1", consistency, true)];
+            entries.extend(is_other_ready.map(|is_ready| member("f-1-r1", consistency, is_ready)));
+            let copy = json!({
+                "source": base_ids::ClusterId::generate(), "claim": "a/data", "volume_id": "v", "provider": "fake",
+                "zone": "a", "size_bytes": 1, "is_block": false, "snapshot_token": "f-0",
+                "allow_inconsistent": allow_inconsistent,
+            });
+            let copy: VolumeCopy = serde_json::from_value(copy).unwrap();
+
+            let actual = snapshot_progress(&copy, &entries, &recorded_sets(&entries), &Document::default());
+            assert_eq!(actual, expected, "{consistency} {is_other_ready:?} {allow_inconsistent}");
+        }
     }
 }

@@ -3,9 +3,12 @@
 //!
 //! Not here: the steps of a handover in the cluster (`cloud-controllers`).
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use cloud_controllers::{DeletedResource, LedgerEntry, LedgerPhase, LedgerResource, SnapshotReason};
+use cloud_controllers::{
+    DeletedResource, LedgerEntry, LedgerPhase, LedgerResource, SetConsistency, SnapshotReason, recorded_sets,
+};
 use fleet_model::volumes::{
     ClusterVolume, DeleteSnapshotQuery, FinishHandoverQuery, HANDED_OVER_KIND, VolumesQuery,
 };
@@ -35,7 +38,10 @@ pub(crate) async fn list(
     let hosted = leader(service, id).await?;
     let snapshot = hosted.group().space().snapshot(ledger::COLLECTION);
     let entries = snapshot.range(ledger::ENTRY_PREFIX, None);
-    let entries = entries.filter_map(|stored| from_entry(serde_json::from_slice(&stored.value.body).ok()?));
+    let entries: Vec<LedgerEntry> =
+        entries.filter_map(|stored| serde_json::from_slice(&stored.value.body).ok()).collect();
+    let consistencies = set_consistencies(&entries);
+    let entries = entries.into_iter().filter_map(|entry| from_entry(entry, &consistencies));
     let lines = snapshot.range(ledger::DELETED_PREFIX, None);
     let lines =
         lines.filter_map(|stored| from_receipt_line(serde_json::from_slice(&stored.value.body).ok()?));
@@ -86,8 +92,24 @@ pub(crate) async fn inherited_resources(
     Ok(users.into_iter().map(|(name, service)| InheritedCloudResource { name, service }).collect())
 }
 
+/// Returns the value of `ClusterVolume::consistency` for each set, by its ID.
+fn set_consistencies(entries: &[LedgerEntry]) -> BTreeMap<String, &'static str> {
+    let mut consistencies = BTreeMap::new();
+    for set in recorded_sets(entries) {
+        let Some((record, consistency)) = set.record().zip(set.consistency()) else { continue };
+        let name = match consistency {
+            SetConsistency::Pending => "pending",
+            _ if !set.is_whole() => "incomplete",
+            SetConsistency::OneMoment => "one_moment",
+            SetConsistency::Separate => "separate",
+        };
+        consistencies.insert(record.id.clone(), name);
+    }
+    consistencies
+}
+
 /// Returns `None` for other resources than volumes and snapshots.
-fn from_entry(entry: LedgerEntry) -> Option<ClusterVolume> {
+fn from_entry(entry: LedgerEntry, consistencies: &BTreeMap<String, &str>) -> Option<ClusterVolume> {
     let state = match entry.phase {
         LedgerPhase::Intended => "creating",
         LedgerPhase::Created { .. } if entry.snapshot_origin().is_some_and(|origin| !origin.is_ready) => {
@@ -107,7 +129,12 @@ fn from_entry(entry: LedgerEntry) -> Option<ClusterVolume> {
                 SnapshotReason::BeforeDeletion => "before_deletion",
                 SnapshotReason::Fork => "fork",
             };
+            let set = origin.set.map(|set| set.id);
+            let consistency =
+                set.as_ref().and_then(|id| consistencies.get(id)).map(|name| (*name).to_owned());
             Some(ClusterVolume {
+                set,
+                consistency,
                 claim: origin.claim,
                 zone: origin.zone,
                 retain,
@@ -142,5 +169,7 @@ fn to_volume(line: DeletedResource, state: &str) -> ClusterVolume {
         created_at: line.created_at,
         reason: None,
         source_volume: None,
+        set: None,
+        consistency: None,
     }
 }

@@ -14,7 +14,7 @@ pub enum ClusterVolumeCommand {
         #[command(flatten)]
         output_args: OutputArgs,
     },
-    /// Delete a scheduled or last snapshot before it expires
+    /// Delete a scheduled or last snapshot before it expires, with the rest of its set
     #[command(after_help = examples(&["roadstead cluster volume delete-snapshot snap-0123456789abcdef0 --cluster shop"]))]
     DeleteSnapshot {
         /// ID from `list`

@@ -11,8 +11,20 @@ use crate::exit::CliError;
 use crate::output::{TableColumns, format_bytes, print_line, print_list, print_stderr, sanitize};
 
 const COLUMNS: TableColumns<ClusterVolume> = TableColumns {
-    names: &["ID", "KIND", "CLAIM", "SIZE", "ZONE", "POLICY", "CREATED", "SOURCE", "STATE"],
-    optional: &["ZONE", "SOURCE", "POLICY"],
+    names: &[
+        "ID",
+        "KIND",
+        "CLAIM",
+        "SIZE",
+        "ZONE",
+        "POLICY",
+        "CREATED",
+        "SOURCE",
+        "SET",
+        "CONSISTENCY",
+        "STATE",
+    ],
+    optional: &["ZONE", "SOURCE", "POLICY", "SET"],
     row: |volume| {
         let in_words = |name: &str| name.replace('_', " ");
         let mut kind = volume.kind.clone();
@@ -29,6 +41,8 @@ const COLUMNS: TableColumns<ClusterVolume> = TableColumns {
             if volume.retain { "Retain" } else { "Delete" }.to_owned(),
             format!("{:.0}", volume.created_at),
             volume.source_volume.clone().unwrap_or_default(),
+            volume.set.clone().unwrap_or_default(),
+            in_words(volume.consistency.as_deref().unwrap_or_default()),
             in_words(&volume.state),
         ]
     },
@@ -81,6 +95,15 @@ async fn delete_snapshot(
         "Snapshot {id} has the data of the claim {} from {:.0}. No undo or restore can use it afterwards.",
         snapshot.claim, snapshot.created_at
     )));
+    for other in volumes.iter().filter(|item| item.set.is_some() && item.set == snapshot.set) {
+        if other.id != id && !other.retain {
+            print_stderr(&sanitize(&format!(
+                "Snapshot {} of the claim {} is in the same set, and is deleted too.",
+                other.id, other.claim
+            )));
+        }
+    }
+
     if confirm(args, "delete this snapshot")? {
         fleet.client.delete_volume_snapshot(&target.org, &target.cluster, id).await?;
         print_line(&format!("Deleting snapshot {id}."))?;

@@ -22,7 +22,7 @@ use tenant_client::PatchRequest;
 pub use self::budgets::BlockingBudgets;
 pub(crate) use self::budgets::{RemainingCapacity, blocking_budgets};
 pub use self::objects::needs_eviction;
-pub(crate) use self::objects::{claim_names, release_pods};
+pub(crate) use self::objects::{claim_names, is_finished, release_pods};
 pub(crate) use self::plan::FINAL_GRACE_PERIOD;
 use self::plan::{DrainAction, DrainInputs, DrainedPod};
 use crate::ledger::{DrainStage, LedgerEntry, NodeDrain};

@@ -33,7 +33,7 @@ fn is_static(pod: &Object) -> bool {
     !pod.field("metadata.annotations").unwrap_or_default()["kubernetes.io/config.mirror"].is_null()
 }
 
-fn is_finished(pod: &Object) -> bool {
+pub(crate) fn is_finished(pod: &Object) -> bool {
     pod.field("status.phase").is_some_and(|phase| phase == "Succeeded" || phase == "Failed")
 }
 

@@ -8,7 +8,7 @@ use serde_json::json;
 use super::objects::{ATTACHMENTS, CLAIMS, VOLUMES, bytes_at, conditions_except, format_bytes, str_at};
 use super::resources::{StorageFields, fields_of, is_retained, require_progress, resting_spec};
 use super::{DRIVER, DrainState, JobProgress, JobResult, StorageError, VolumeController};
-use crate::ledger::LedgerEntry;
+use crate::ledger::{LedgerEntry, LedgerResource};
 use crate::runner::NODES;
 
 /// The objects that refer to one volume ID. There is normally at most one of each.
@@ -28,6 +28,12 @@ enum VolumeProgress {
 
 fn is_attached(attachment: &Document) -> bool {
     attachment.get("status.attached").is_some_and(|attached| attached == true)
+}
+
+/// Returns true if the kubelet of `node` has not unmounted the volume `id`.
+pub(super) fn is_in_use(node: &Document, id: &str) -> bool {
+    let device = format!("kubernetes.io/csi/{DRIVER}^{id}");
+    node.get_array("status.volumesInUse").iter().any(|item| *item == device)
 }
 
 /// Returns true if the volume's claim was deleted and its policy is `Delete`. The phase alone lags behind a rebinding.
@@ -115,6 +121,13 @@ impl VolumeController {
         if objects.volumes.is_empty() {
             self.report_unused(&entry).await?;
         } else {
+            let object = objects.binding.as_ref().map_or(&objects.volumes[0], |(_, volume)| volume);
+            if let Some(current) = self.owner_of(&entry, object).await?
+                && let LedgerResource::Volume { owner, .. } = &mut entry.resource
+            {
+                *owner = Some(Box::new(current));
+            }
+
             let size_bytes = fields_of(&entry).size_bytes;
             let retain = objects.volumes.iter().any(is_retained);
             self.update_entry(&mut entry, size_bytes, retain).await?;
@@ -130,6 +143,10 @@ impl VolumeController {
             }
             None => None,
         };
+
+        if target.as_ref().is_some_and(|(attachment, _)| !is_attached(attachment)) {
+            self.set_attempts.interrupt(entry.id().unwrap_or_default());
+        }
 
         let attached_to = target.as_ref().map(|(_, machine_id)| machine_id.clone());
         let desired = VolumeSpec { attached_to, ..resting_spec(&entry) };
@@ -204,7 +221,6 @@ impl VolumeController {
         entry: &LedgerEntry,
         objects: &VolumeObjects,
     ) -> Result<bool, StorageError> {
-        let device = format!("kubernetes.io/csi/{DRIVER}^{}", entry.id().unwrap_or_default());
         for attachment in &objects.attachments {
             let name = str_at(attachment, "spec.nodeName");
             let is_ready = self.context.state.lock().nodes.get(name).is_some_and(|node| node.ready);
@@ -213,7 +229,7 @@ impl VolumeController {
                 && !is_ready
                 && self.inventory.machines.contains_key(name)
                 && let Some(node) = self.read(&NODES, "", name).await?
-                && node.get_array("status.volumesInUse").iter().any(|item| *item == device)
+                && is_in_use(&node, entry.id().unwrap_or_default())
             {
                 return Ok(true);
             }

@@ -161,6 +161,7 @@ struct VolumeController {
     claims_without_grant: BTreeSet<VolumeKey>,
     /// The volumes that are deleted as soon as their snapshots are ready.
     released: BTreeSet<ClientToken>,
+    set_attempts: automatic::SetAttempts,
 }
 
 /// Runs the controller as a side loop. Never returns.
@@ -178,6 +179,7 @@ pub(crate) async fn run(context: Arc<CloudContext>) {
             settled: BTreeMap::new(),
             claims_without_grant: BTreeSet::new(),
             released: BTreeSet::new(),
+            set_attempts: automatic::SetAttempts::default(),
         };
         // A cluster without volumes must not hold the memory of this future.
         Box::pin(controller.run_until_drain_changes(&mut changes)).await;

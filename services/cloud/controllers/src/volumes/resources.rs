@@ -3,7 +3,7 @@
 use api_machinery::{Document, truncate_text};
 use cloud_interface::{
     ClientToken, CloudError, CloudResource, DesiredResource, ResourceKind, ResourceSpec, ResourceState,
-    VolumeSpec,
+    ResourceTags, VolumeSpec,
 };
 
 use super::objects::{CONTENTS, VOLUMES, format_bytes, str_at};
@@ -50,6 +50,11 @@ pub(super) fn is_last_snapshot(entry: &LedgerEntry) -> bool {
     entry.snapshot_origin().is_some_and(|origin| origin.reason == SnapshotReason::BeforeDeletion)
 }
 
+/// Returns the name that the provider shows for the entry's resource.
+pub(super) fn display_name(entry: &LedgerEntry) -> String {
+    truncate_text(entry.name(), MAX_NAME_BYTES).into_owned()
+}
+
 /// Returns the spec of an existing volume that is detached and keeps its size.
 pub(super) fn resting_spec(entry: &LedgerEntry) -> VolumeSpec {
     match &entry.resource {
@@ -84,6 +89,16 @@ impl VolumeController {
 
     /// Checks that the cluster stays within its limits if `entry` has `size_bytes`.
     pub(super) fn check_limits(&self, entry: &LedgerEntry, size_bytes: u64) -> Result<(), StorageError> {
+        self.check_limits_of_several(entry, 1, size_bytes)
+    }
+
+    /// Like [`Self::check_limits`], for `count` resources like `entry` that have `size_bytes` in total.
+    pub(super) fn check_limits_of_several(
+        &self,
+        entry: &LedgerEntry,
+        count: usize,
+        size_bytes: u64,
+    ) -> Result<(), StorageError> {
         let kind = fields_of(entry).kind;
         let is_last = is_last_snapshot(entry);
         let (max_count, max_bytes) = if is_last { LAST_SNAPSHOT_LIMITS } else { limits_of(kind) };
@@ -110,7 +125,9 @@ impl VolumeController {
         let peers = others.filter(|other| is_last_snapshot(other) == is_last).map(fields_of);
         let sizes: Vec<u64> =
             peers.filter(|other| other.kind == kind).map(|other| other.size_bytes).collect();
-        if sizes.len() < max_count && sizes.iter().sum::<u64>().saturating_add(size_bytes) <= max_bytes {
+        if sizes.len() + count <= max_count
+            && sizes.iter().sum::<u64>().saturating_add(size_bytes) <= max_bytes
+        {
             return Ok(());
         }
 
@@ -141,6 +158,10 @@ impl VolumeController {
         Ok(())
     }
 
+    pub(super) fn resource_tags(&self) -> ResourceTags {
+        [(TAG_CLUSTER.to_owned(), self.context.cluster.to_string())].into()
+    }
+
     pub(super) async fn ensure(
         &self,
         entry: &LedgerEntry,
@@ -150,8 +171,8 @@ impl VolumeController {
             cluster: self.context.cluster,
             client_token: entry.token.clone(),
             id: entry.id().map(str::to_owned),
-            name: truncate_text(entry.name(), MAX_NAME_BYTES).into_owned(),
-            tags: [(TAG_CLUSTER.to_owned(), self.context.cluster.to_string())].into(),
+            name: display_name(entry),
+            tags: self.resource_tags(),
             desired,
         };
         let cloud = self.context.cloud(&entry.provider).map_err(CloudError::Unavailable)?;

@@ -25,7 +25,8 @@ pub(super) async fn list(
     Ok(Json(Page { items: cell_calls::query(&state, &ctx.cluster, &VolumesQuery {}).await?, next: None }))
 }
 
-/// Delete a scheduled or last snapshot before it expires. No undo or restore can use its data afterwards.
+/// Delete a scheduled or last snapshot before it expires, with the rest of its set. No undo or restore can use their
+/// data afterwards.
 #[utoipa::path(delete, path = "/api/v1/organizations/{organization}/clusters/{cluster}/snapshots/{snapshot}", operation_id = "delete_volume_snapshot",
     params(("organization" = String, Path), ("cluster" = String, Path),
         ("snapshot" = String, Path, description = "The provider's ID of the snapshot")),

@@ -17,6 +17,10 @@ function kindOf({ kind, reason, source_volume }: ClusterVolume): string {
   return [kind, source_volume && `of ${source_volume}`, reason && `(${inWords(reason)})`].filter(Boolean).join(" ");
 }
 
+function setOf({ set, consistency }: ClusterVolume): string {
+  return [set, consistency && inWords(consistency)].filter(Boolean).join(": ");
+}
+
 /** Shows nothing if there are none, or if the user is not an admin of the whole cluster. */
 export function CloudVolumes() {
   const { org, cluster } = useCluster();
@@ -37,8 +41,13 @@ export function CloudVolumes() {
     showToast(done);
     await volumes.refetch();
   };
+  const restOfSet = (id: string, set: ClusterVolume["set"]) => {
+    const others = volumes.data?.filter((other) => set && other.set === set && other.id !== id && !other.retain) ?? [];
+    const claims = others.map((other) => other.claim).join(", ");
+    return claims && ` The snapshots of ${claims} are in the same set, and are deleted too.`;
+  };
   // Other snapshots are deleted with their VolumeSnapshot, or when their fork has the data.
-  const deletion = ({ id, reason, claim, created_at }: ClusterVolume) =>
+  const deletion = ({ id, reason, claim, created_at, set }: ClusterVolume) =>
     can("delete_volume_snapshot") &&
     (reason === "before_deletion" || reason === "scheduled") && (
       <ConfirmDialog
@@ -58,7 +67,7 @@ export function CloudVolumes() {
         }}
       >
         No undo, restore or fork can then bring back the data that {claim || "its volume"} had on{" "}
-        {formatTime(created_at)}.
+        {formatTime(created_at)}.{restOfSet(id, set)}
       </ConfirmDialog>
     );
   const actions = (volume: ClusterVolume) => (
@@ -102,6 +111,7 @@ export function CloudVolumes() {
             <th scope="row" className="wrap">
               {volume.id}
               <div className="hint">{kindOf(volume)}</div>
+              {volume.set && <div className="hint">{setOf(volume)}</div>}
             </th>
             <td className="wrap">{volume.claim}</td>
             <td>{bytes(volume.size_bytes)}</td>

@@ -1,0 +1,414 @@
+//! Takes the snapshots of a set of several volumes at one moment.
+//!
+//! Volumes without a writer need only a check that none appears. Others are snapshotted together by the provider, or
+//! while their pods are paused. The proof of either is only in this leader's memory until every member has the result,
+//! so the plan deletes each pending set that is not open here. A retry is a new set with new snapshots.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use api_machinery::truncate_text;
+use base_backoff::ExponentialBackoff;
+use cloud_interface::{CloudError, ResourceState, SnapshotSetMember, SnapshotSetSpec};
+use futures::future::join_all;
+
+use super::plan::SnapshotRequest;
+use super::writers::Writers;
+use super::{desired_snapshot, volume_of};
+use crate::ledger::{LedgerEntry, LedgerResource, SetConsistency, SnapshotReason};
+use crate::volumes::pause::MAX_PAUSE;
+use crate::volumes::resources::{display_name, fields_of};
+use crate::volumes::{JobProgress, JobResult, StorageError, VolumeController};
+
+/// The last of these attempts is kept even if it is not from one moment. With [`RETRY_BACKOFF`], they outlast the
+/// default grace period of a terminating pod, which cannot be paused.
+const MAX_ATTEMPTS: u32 = 4;
+
+/// Each attempt can pause a pod, so a set that keeps failing must be tried rarely.
+const RETRY_BACKOFF: ExponentialBackoff =
+    ExponentialBackoff { initial: Duration::from_secs(5), max: Duration::from_secs(600) };
+
+/// Leaves time to tell the node before it ends the pause by itself.
+const PAUSE_TIMEOUT: Duration = MAX_PAUSE.saturating_sub(Duration::from_secs(2));
+
+/// Time between two checks of the snapshots while a pod is paused.
+const PAUSE_POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Covers the volumes of almost any pod, whose pause then lasts for one call.
+const MAX_CONCURRENT_CALLS: usize = 16;
+
+/// Every member's entry has the cause, and the manager shows 400 characters of it.
+const MAX_CAUSE_BYTES: usize = 400;
+
+/// This leader's knowledge about its attempts. Both maps have at most one item per volume and purpose.
+#[derive(Default)]
+pub(in crate::volumes) struct SetAttempts {
+    /// By the set's ID.
+    open: BTreeMap<String, OpenSet>,
+    /// The number of failed attempts, and the monotonic time of the next one, by [`failure_key`].
+    failures: BTreeMap<String, (u32, Duration)>,
+}
+
+/// A pending set whose members are all in the ledger.
+struct OpenSet {
+    namespace: String,
+    volume_ids: BTreeSet<String>,
+    /// The writers before the first call.
+    writers: Writers,
+    accepts_separate: bool,
+    /// False if certainly no snapshot has been created.
+    may_exist: bool,
+}
+
+/// The result of one step of an attempt.
+enum AttemptOutcome {
+    /// The data of all members is fixed.
+    OneMoment,
+    /// The step must be repeated with the same members.
+    Unfinished(JobResult),
+    NotOneMoment {
+        /// Includes the remedy.
+        cause: String,
+        is_worth_retrying: bool,
+    },
+}
+
+fn disturbed(cause: impl Into<String>) -> AttemptOutcome {
+    AttemptOutcome::NotOneMoment { cause: cause.into(), is_worth_retrying: true }
+}
+
+fn new_writer() -> AttemptOutcome {
+    disturbed("a pod started while the snapshots were taken; try again when the pods have settled")
+}
+
+/// Identifies a set across its attempts.
+pub(super) fn failure_key<'a>(reason: SnapshotReason, volume_ids: impl Iterator<Item = &'a str>) -> String {
+    format!("{reason:?}/{}", volume_ids.min().unwrap_or_default())
+}
+
+fn reason_of(members: &[LedgerEntry]) -> SnapshotReason {
+    let origin = members.iter().find_map(LedgerEntry::snapshot_origin);
+    origin.map_or(SnapshotReason::Scheduled, |origin| origin.reason)
+}
+
+fn key_of(members: &[LedgerEntry]) -> String {
+    failure_key(reason_of(members), members.iter().map(volume_of))
+}
+
+fn set_id(members: &[LedgerEntry]) -> String {
+    members.iter().find_map(LedgerEntry::snapshot_set).map(|set| set.id.clone()).unwrap_or_default()
+}
+
+impl SetAttempts {
+    pub(super) fn open_sets(&self) -> BTreeSet<String> {
+        self.open.keys().cloned().collect()
+    }
+
+    /// Gives up the pending sets of the volume `id`. A pod could otherwise write to it and vanish between two checks.
+    pub(in crate::volumes) fn interrupt(&mut self, id: &str) {
+        self.open.retain(|_, open| !open.volume_ids.contains(id));
+    }
+
+    /// Forgets a set that is being deleted.
+    pub(super) fn close(&mut self, members: &[LedgerEntry]) {
+        self.open.remove(&set_id(members));
+    }
+
+    /// Returns the monotonic time before which the set `key` must not be tried again.
+    pub(super) fn retry_time(&self, key: &str) -> Duration {
+        self.failures.get(key).map(|(_, retry_time)| *retry_time).unwrap_or_default()
+    }
+
+    pub(super) fn record_failure(&mut self, members: &[LedgerEntry], now: Duration) {
+        let (count, retry_time) = self.failures.entry(key_of(members)).or_default();
+        *count = count.saturating_add(1);
+        *retry_time = now + RETRY_BACKOFF.after(*count);
+    }
+
+    pub(super) fn record_success(&mut self, members: &[LedgerEntry]) {
+        self.failures.remove(&key_of(members));
+    }
+
+    /// Forgets the failures of the sets that are not being retried, such as those of a fork that has ended.
+    pub(super) fn forget_old_failures(&mut self, now: Duration) {
+        self.failures.retain(|_, (_, retry_time)| now < *retry_time + RETRY_BACKOFF.max);
+    }
+
+    fn is_last_attempt(&self, members: &[LedgerEntry]) -> bool {
+        self.failures.get(&key_of(members)).is_some_and(|(count, _)| *count >= MAX_ATTEMPTS - 1)
+    }
+}
+
+impl VolumeController {
+    /// Records all members of a new set, if the limits allow all of them.
+    pub(super) async fn open_set(
+        &mut self,
+        request: &SnapshotRequest,
+        members: &[LedgerEntry],
+    ) -> Result<(), StorageError> {
+        let size_bytes: u64 = members.iter().map(|member| fields_of(member).size_bytes).sum();
+        self.check_limits_of_several(&members[0], members.len(), size_bytes)?;
+        let writers = self.writers_of(&request.namespace, members).await?;
+        self.record_members(members).await?;
+
+        let open = OpenSet {
+            namespace: request.namespace.clone(),
+            volume_ids: members.iter().map(|member| volume_of(member).to_owned()).collect(),
+            writers,
+            accepts_separate: request.accepts_separate,
+            may_exist: false,
+        };
+        self.set_attempts.open.insert(set_id(members), open);
+        Ok(())
+    }
+
+    /// Takes the next step of a pending set. Returns `Done` once all members have the result.
+    pub(super) async fn decide_set(&mut self, members: &mut [LedgerEntry]) -> JobResult {
+        // Unless it is put back, the plan deletes the set after any failure below.
+        let id = set_id(members);
+        let Some(mut open) = self.set_attempts.open.remove(&id) else { return Ok(JobProgress::Waiting) };
+
+        let outcome = self.attempt(members, &mut open).await;
+        let is_last = open.accepts_separate || self.set_attempts.is_last_attempt(members);
+        let (consistency, cause) = match outcome {
+            Ok(AttemptOutcome::OneMoment) => (SetConsistency::OneMoment, String::new()),
+            Ok(AttemptOutcome::Unfinished(result)) => {
+                self.record_members(members).await?;
+                self.set_attempts.open.insert(id, open);
+                return result;
+            }
+            Ok(AttemptOutcome::NotOneMoment { cause, is_worth_retrying })
+                if is_last || !is_worth_retrying =>
+            {
+                (SetConsistency::Separate, truncate_text(&cause, MAX_CAUSE_BYTES).into_owned())
+            }
+            Ok(AttemptOutcome::NotOneMoment { cause, .. }) => {
+                tracing::info!(cluster = %self.context.cluster, set = %id, %cause, "failed to take a snapshot set at one moment; will retry");
+                self.abandon_set(members, open.may_exist).await?;
+                return Ok(JobProgress::Waiting);
+            }
+            Err(error) => {
+                self.abandon_set(members, open.may_exist).await?;
+                return Err(error);
+            }
+        };
+
+        for member in members.iter_mut() {
+            if let LedgerResource::Snapshot { origin: Some(origin), .. } = &mut member.resource
+                && let Some(set) = &mut origin.set
+            {
+                set.consistency = consistency;
+                set.cause.clone_from(&cause);
+            }
+        }
+        self.record_members(members).await?;
+        Ok(JobProgress::Done)
+    }
+
+    async fn record_members(&self, members: &[LedgerEntry]) -> Result<(), StorageError> {
+        for member in members {
+            if self.entry(&member.token).as_ref() != Some(member) {
+                self.context.put(member.clone()).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn abandon_set(&mut self, members: &[LedgerEntry], may_exist: bool) -> Result<(), StorageError> {
+        let now = self.context.clock.monotonic();
+        self.set_attempts.record_failure(members, now);
+        if may_exist {
+            return self.delete_members(members).await;
+        }
+
+        for member in members {
+            self.context.discard(&member.token).await?;
+        }
+        Ok(())
+    }
+
+    /// Chooses the method and applies it. It notes the IDs of new snapshots in `members`, but writes no entry.
+    async fn attempt(
+        &self,
+        members: &mut [LedgerEntry],
+        open: &mut OpenSet,
+    ) -> Result<AttemptOutcome, StorageError> {
+        let capabilities = self.context.description(&members[0].provider).await?.capabilities;
+        let is_fixed_at_start = capabilities.snapshots_fixed_at_start;
+        if open.writers.by_node.is_empty() {
+            return self.snapshot_without_writers(members, open, is_fixed_at_start).await;
+        }
+
+        let mut refusal = None;
+        if capabilities.snapshot_sets {
+            let is_repeated = std::mem::replace(&mut open.may_exist, true);
+            match self.snapshot_together(members).await {
+                Ok(()) => return Ok(AttemptOutcome::OneMoment),
+                // After a call with an unknown outcome, the members' tokens may be in use.
+                Err(CloudError::Unsupported(reason)) if !is_repeated => {
+                    open.may_exist = false;
+                    refusal = Some(reason);
+                }
+                Err(error) if error.is_outcome_certain() => return Err(error.into()),
+                Err(error) => return Ok(AttemptOutcome::Unfinished(Err(error.into()))),
+            }
+        }
+
+        let may_pause = self.context.desired.borrow().volume_snapshots.may_pause_writes();
+        let mut outcome = match may_pause {
+            true => self.snapshot_in_pause(members, open, is_fixed_at_start).await?,
+            false => AttemptOutcome::NotOneMoment {
+                cause: "the cluster does not allow pausing a pod; set volume_snapshots.pause_writes to true"
+                    .to_owned(),
+                // The provider also refuses while a volume is being attached.
+                is_worth_retrying: refusal.is_some(),
+            },
+        };
+        if let (AttemptOutcome::NotOneMoment { cause, .. }, Some(refusal)) = (&mut outcome, refusal) {
+            *cause = format!("{cause} (the provider cannot snapshot the volumes together: {refusal})");
+        }
+        Ok(outcome)
+    }
+
+    async fn snapshot_without_writers(
+        &self,
+        members: &mut [LedgerEntry],
+        open: &mut OpenSet,
+        is_fixed_at_start: bool,
+    ) -> Result<AttemptOutcome, StorageError> {
+        open.may_exist = true;
+        let is_fixed = match self.snapshot_each(members, is_fixed_at_start).await {
+            Ok(is_fixed) => is_fixed,
+            Err(error) if error.is_outcome_certain() => return Err(error.into()),
+            Err(error) => return Ok(AttemptOutcome::Unfinished(Err(error.into()))),
+        };
+
+        if self.writers_of(&open.namespace, members).await?.has_more_than(&open.writers) {
+            return Ok(new_writer());
+        }
+        Ok(if is_fixed {
+            AttemptOutcome::OneMoment
+        } else {
+            AttemptOutcome::Unfinished(Ok(JobProgress::Waiting))
+        })
+    }
+
+    async fn snapshot_together(&self, members: &mut [LedgerEntry]) -> Result<(), CloudError> {
+        let mut spec = SnapshotSetSpec {
+            cluster: self.context.cluster,
+            set_token: set_id(members).parse()?,
+            tags: self.resource_tags(),
+            members: Vec::new(),
+        };
+        for member in members.iter() {
+            spec.members.push(SnapshotSetMember {
+                client_token: member.token.clone(),
+                name: display_name(member),
+                volume_id: volume_of(member).to_owned(),
+            });
+        }
+        // A repeated call has its members from the ledger, and must list them in the same order.
+        spec.members.sort_by(|left, right| left.client_token.cmp(&right.client_token));
+
+        let cloud = self.context.cloud(&members[0].provider).map_err(CloudError::Unavailable)?;
+        let snapshots = cloud.ensure_snapshot_set(&spec).await?;
+        for member in members.iter_mut() {
+            let snapshot = snapshots.iter().find(|snapshot| snapshot.client_token == member.token);
+            let snapshot = snapshot.ok_or_else(|| spec.not_whole())?;
+            *member = member.as_created(&snapshot.id, self.context.now());
+        }
+        Ok(())
+    }
+
+    async fn snapshot_in_pause(
+        &self,
+        members: &mut [LedgerEntry],
+        open: &mut OpenSet,
+        is_fixed_at_start: bool,
+    ) -> Result<AttemptOutcome, StorageError> {
+        let only_node = open.writers.by_node.first_key_value().filter(|_| open.writers.by_node.len() == 1);
+        let Some((node, pods)) = only_node else {
+            return Ok(disturbed("the volumes are in use on several nodes; run their pods on one node"));
+        };
+        if pods.is_empty() {
+            return Ok(disturbed(format!(
+                "node {node} still has the volumes of a pod that is gone; wait until it has unmounted them"
+            )));
+        }
+        let pause = match self.pause_writes(node, pods).await {
+            Ok(pause) => pause,
+            Err(error) => {
+                return Ok(disturbed(format!(
+                    "{}; run the pod on a ready node with a current Roadstead agent, or stop the pod",
+                    error.message
+                )));
+            }
+        };
+
+        // The pod waits, so nothing but the provider's calls happens until the pause has ended.
+        open.may_exist = true;
+        let result =
+            tokio::time::timeout(PAUSE_TIMEOUT, self.snapshot_until_fixed(members, is_fixed_at_start)).await;
+        let has_lasted = self.end_pause(pause).await;
+
+        let Ok(result) = result else {
+            return Ok(AttemptOutcome::NotOneMoment {
+                cause: format!(
+                    "the snapshots took longer than the {} seconds for which a pod can be paused; stop the pod for \
+                     them, or keep its data on one volume",
+                    MAX_PAUSE.as_secs()
+                ),
+                // A schedule would hold up the pod this long several times in every period.
+                is_worth_retrying: reason_of(members) == SnapshotReason::Fork,
+            });
+        };
+        result?;
+        if !has_lasted {
+            return Ok(disturbed(format!(
+                "the pause on node {node} was interrupted; see the Events of its pods"
+            )));
+        }
+
+        let has_new_writer = self.writers_of(&open.namespace, members).await?.has_more_than(&open.writers);
+        Ok(if has_new_writer { new_writer() } else { AttemptOutcome::OneMoment })
+    }
+
+    async fn snapshot_until_fixed(
+        &self,
+        members: &mut [LedgerEntry],
+        is_fixed_at_start: bool,
+    ) -> Result<(), CloudError> {
+        while !self.snapshot_each(members, is_fixed_at_start).await? {
+            tokio::time::sleep(PAUSE_POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    /// Starts a single snapshot for each member, or checks it. Returns true if none can still change. A failed one is
+    /// noticed when the set is finished.
+    async fn snapshot_each(
+        &self,
+        members: &mut [LedgerEntry],
+        is_fixed_at_start: bool,
+    ) -> Result<bool, CloudError> {
+        let mut unfixed: Vec<&mut LedgerEntry> =
+            members.iter_mut().filter(|member| !is_fixed_at_start || member.id().is_none()).collect();
+        let mut is_fixed = true;
+        for chunk in unfixed.chunks_mut(MAX_CONCURRENT_CALLS) {
+            let mut calls = Vec::new();
+            for member in chunk.iter() {
+                calls.push(self.ensure(member, desired_snapshot(member)));
+            }
+            let results = join_all(calls).await;
+
+            for (member, result) in chunk.iter_mut().zip(results) {
+                let snapshot = result?;
+                is_fixed &= is_fixed_at_start || snapshot.state != ResourceState::Pending;
+                if member.id().is_none() {
+                    **member = member.as_created(&snapshot.id, self.context.now());
+                }
+            }
+        }
+        Ok(is_fixed)
+    }
+}
