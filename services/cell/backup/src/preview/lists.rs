@@ -3,6 +3,7 @@
 use std::collections::HashSet;
 
 use api_copy::blocked::{Blocked, Inventory};
+use api_machinery::steps;
 use base_fair_cpu::pace;
 use fleet_model::backup::{BlockedWorkload, ChangeAction, PlannedChange};
 use store_mvcc::{KeyPrecondition, StoreKey, WriteOp};
@@ -60,7 +61,12 @@ pub(super) fn list_changes(ops: &[WriteOp]) -> ChangeList {
 /// Returns the first blocked workloads, and the number of all. With `only_in`, it leaves out the workloads that these
 /// operations do not write.
 pub(super) fn list_blocked(inventory: Inventory, only_in: Option<&[WriteOp]>) -> (Vec<BlockedWorkload>, u64) {
-    let mut blocked = inventory.into_blocked();
+    // The analysis charges steps. They never stop it, but let the job share the CPU.
+    let share_cpu = || {
+        pace();
+        false
+    };
+    let mut blocked = steps::run_until(share_cpu, || inventory.into_blocked()).unwrap_or_default();
     if let Some(ops) = only_in {
         let written: HashSet<&StoreKey> = ops.iter().map(WriteOp::key).inspect(|_| pace()).collect();
         blocked.retain(|item| {

@@ -248,7 +248,8 @@ async fn check_fork(
     });
     let as_new =
         |(action, key)| (if action == ChangeAction::Update { ChangeAction::Create } else { action }, key);
-    assert_eq!(expected, difference(&before, &after).into_iter().map(as_new).collect(), "{case}");
+    let actual: Changes = difference(&before, &after).into_iter().map(as_new).collect();
+    assert_eq!(expected, actual, "{case}");
 
     // The fork has no nodes, and each workload needs the Secret of its own name.
     let to_reason = |key: &StoreKey| match &*key.collection {
