@@ -110,6 +110,8 @@ fn classify(code: Option<&str>, message: &str) -> CloudError {
         | "InvalidSecurityGroup"
         | "InvalidAMIID.NotFound"
         | "InvalidAMIID.Unavailable"
+        | "InvalidSnapshot.NotFound"
+        | "InvalidVolume.NotFound"
         | "InvalidVpcID.NotFound"
         | "InvalidInternetGatewayID.NotFound"
         | "InvalidGatewayID.NotFound"

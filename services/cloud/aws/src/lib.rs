@@ -27,6 +27,7 @@ mod ownership;
 mod permissions;
 mod security_groups;
 mod snapshot_sets;
+mod volume_parameters;
 mod volumes;
 mod vpcs;
 

@@ -91,7 +91,7 @@ impl AwsProvider {
     pub(crate) async fn delete_snapshot(&self, cluster: ClusterId, id: &str) -> Result<(), CloudError> {
         let snapshots = self.find_snapshots(cluster, None).await?;
         let Some(snapshot) = snapshots.iter().find(|snapshot| snapshot.snapshot_id() == Some(id)) else {
-            return Ok(());
+            return self.require_not_recent(cluster, ResourceKind::Snapshot, |recent| recent.id == id);
         };
         let Some((resource, _)) = from_snapshot(snapshot) else { return Ok(()) };
 

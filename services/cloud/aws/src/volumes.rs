@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use aws_sdk_ec2::types::{
     Filter, ResourceType, Snapshot, SnapshotState, Tag, TagSpecification, Volume, VolumeAttachmentState,
-    VolumeModificationState, VolumeState, VolumeType,
+    VolumeModificationState, VolumeState,
 };
 use base_clock::Timestamp;
 use base_ids::ClusterId;
@@ -23,14 +23,11 @@ use sha2::{Digest, Sha256};
 use crate::errors::{SdkResultExt, error_code};
 use crate::machines::{from_tags, tag_filter, timestamp_from_aws};
 use crate::snapshot_sets::token_of;
+use crate::volume_parameters::VolumeParameters;
 use crate::{AwsProvider, names};
 
 pub(crate) const STORAGE_TAG: &str = "roadstead:storage";
 pub(crate) const RETAIN_TAG: &str = "roadstead-retain";
-
-/// The types that cost no more than their size. Provisioned IOPS and throughput are not metered, so a tenant could
-/// otherwise spend any amount in the operator's account.
-const METERED_TYPES: [&str; 4] = ["gp3", "gp2", "st1", "sc1"];
 
 /// The time after which an attachment is reported as stuck. It normally takes seconds.
 const STUCK_AFTER: Duration = Duration::from_secs(300);
@@ -48,6 +45,11 @@ impl AwsProvider {
         }
         let found = found.into_iter().find(|(item, _)| spec.id.as_ref().is_none_or(|id| *id == item.id));
         let Some((mut resource, is_retained)) = found else {
+            // A repeated request returns the same volume, but takes a second snapshot.
+            self.require_not_recent(spec.cluster, spec.desired.kind(), |recent| match &spec.id {
+                Some(id) => recent.id == *id,
+                None => recent.kind == ResourceKind::Snapshot && recent.client_token == spec.client_token,
+            })?;
             return match &spec.id {
                 Some(id) => Err(CloudError::Invalid(format!("{id} no longer exists"))),
                 None => self.create_storage(spec).await,
@@ -198,7 +200,27 @@ impl AwsProvider {
         kind: ResourceKind,
         id: &str,
     ) -> Result<bool, CloudError> {
-        Ok(self.list_storage(cluster, kind).await?.iter().any(|item| item.id == id))
+        if self.list_storage(cluster, kind).await?.iter().any(|item| item.id == id) {
+            return Ok(true);
+        }
+        self.require_not_recent(cluster, kind, |recent| recent.id == id)?;
+        Ok(false)
+    }
+
+    /// Call this before concluding that a resource is gone, because EC2 may not list a new one yet.
+    ///
+    /// # Errors
+    /// `Unavailable` if this process has recently returned a resource that `is_missing` accepts, and has not deleted it.
+    pub(crate) fn require_not_recent(
+        &self,
+        cluster: ClusterId,
+        kind: ResourceKind,
+        is_missing: impl Fn(&CloudResource) -> bool,
+    ) -> Result<(), CloudError> {
+        match self.account.listing(kind).recent(cluster).into_iter().find(is_missing) {
+            Some(recent) => Err(CloudError::Unavailable(format!("EC2 does not list {} yet", recent.id))),
+            None => Ok(()),
+        }
     }
 
     /// Returns the filters that select the cluster's volumes or snapshots, together with `filter`.
@@ -393,38 +415,6 @@ fn retain_tag(spec: &ResourceSpec) -> Tag {
     Tag::builder().key(RETAIN_TAG).value(should_retain(spec).to_string()).build()
 }
 
-/// The settings of a new volume that come from the parameters of its StorageClass.
-struct VolumeParameters {
-    volume_type: VolumeType,
-    iops: Option<i32>,
-    throughput: Option<i32>,
-}
-
-impl VolumeParameters {
-    /// The names are those of the EBS CSI driver.
-    fn parse(volume: &VolumeSpec, is_own_account: bool) -> Result<VolumeParameters, CloudError> {
-        let mut parsed = VolumeParameters { volume_type: VolumeType::Gp3, iops: None, throughput: None };
-        for (key, value) in &volume.parameters {
-            match (key.as_str(), value.parse::<i32>().ok()) {
-                ("type", _) if is_own_account || METERED_TYPES.contains(&value.as_str()) => {
-                    parsed.volume_type = VolumeType::from(value.as_str());
-                }
-                ("iops", Some(iops)) if is_own_account => parsed.iops = Some(iops),
-                ("throughput", Some(throughput)) if is_own_account => parsed.throughput = Some(throughput),
-                ("encrypted", _) if value == "true" => {}
-                _ => {
-                    return Err(CloudError::Invalid(format!(
-                        "the StorageClass parameter {key}={value} is not supported; type can be {}, and other \
-                         types, iops and throughput need the organization's own account",
-                        METERED_TYPES.join(", ")
-                    )));
-                }
-            }
-        }
-        Ok(parsed)
-    }
-}
-
 /// Returns a name that none of an instance's volumes has. EC2 requires one, although NVMe devices ignore it.
 fn free_device_name(attached: &[Volume]) -> Option<String> {
     let used: Vec<&str> =
@@ -509,27 +499,4 @@ pub(crate) fn from_snapshot(snapshot: &Snapshot) -> Option<TaggedResource> {
         snapshot.start_time().map_or(Timestamp::UNIX_EPOCH, |time| timestamp_from_aws(*time));
     resource.size_bytes = to_bytes(snapshot.volume_size());
     Some((resource, is_retained))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn unmetered_settings_need_an_own_account() {
-        for (key, value, expected) in [
-            ("type", "st1", [true, true]),
-            ("encrypted", "true", [true, true]),
-            ("encrypted", "false", [false, false]),
-            ("type", "io2", [false, true]),
-            ("iops", "6000", [false, true]),
-            ("iops", "many", [false, false]),
-            ("kmsKeyId", "alias/other", [false, false]),
-        ] {
-            let parameters = [(key.to_owned(), value.to_owned())].into();
-            let volume = VolumeSpec { parameters, ..VolumeSpec::default() };
-            let actual = [false, true].map(|is_own| VolumeParameters::parse(&volume, is_own).is_ok());
-            assert_eq!(actual, expected, "{key}={value}");
-        }
-    }
 }

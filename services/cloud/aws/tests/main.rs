@@ -136,6 +136,42 @@ async fn a_stuck_attachment_is_reported_and_left_alone() {
 
 #[tokio::test]
 #[ignore = "needs moto; run `cargo xtask test --system`"]
+async fn storage_that_is_not_listed_yet_does_not_count_as_gone() {
+    let moto = MotoServer::start().await.unwrap();
+    let aws = provider(&moto).await;
+    let cluster = ClusterId::generate();
+    let volume_spec = volume(cluster, None);
+    let new_volume = aws.ensure_resource(&volume_spec).await.unwrap();
+    let snapshot_spec = ResourceSpec {
+        client_token: "copy".parse().unwrap(),
+        desired: DesiredResource::Snapshot { volume_id: new_volume.id.clone(), retain: false },
+        ..volume_spec.clone()
+    };
+    let new_snapshot = aws.ensure_resource(&snapshot_spec).await.unwrap();
+
+    // The last column is a request that must neither be refused for good nor take a second snapshot.
+    let other_snapshot = ResourceSpec { client_token: "other".parse().unwrap(), ..snapshot_spec.clone() };
+    for (action, fault, resource, spec, creation) in [
+        ("DescribeSnapshots", InjectedFault::NoSnapshots, &new_snapshot, &snapshot_spec, &snapshot_spec),
+        ("DescribeVolumes", InjectedFault::NoVolumes, &new_volume, &volume_spec, &other_snapshot),
+    ] {
+        let with_id = ResourceSpec { id: Some(resource.id.clone()), ..spec.clone() };
+        moto.fail(action, fault, u32::MAX);
+        assert_matches!(aws.ensure_resource(&with_id).await, Err(CloudError::Unavailable(_)), "{action}");
+        assert_matches!(aws.ensure_resource(creation).await, Err(CloudError::Unavailable(_)), "{action}");
+        let deletion = aws.delete_resource(cluster, resource.kind, &resource.id).await;
+        assert_matches!(deletion, Err(CloudError::Unavailable(_)), "{action}");
+
+        moto.clear_fault();
+        assert_eq!(aws.ensure_resource(&with_id).await.unwrap().id, resource.id);
+        aws.delete_resource(cluster, resource.kind, &resource.id).await.unwrap();
+        assert_matches!(aws.ensure_resource(&with_id).await, Err(CloudError::Invalid(_)), "{action}");
+    }
+    assert_eq!(moto.request_count("CreateSnapshot"), 1);
+}
+
+#[tokio::test]
+#[ignore = "needs moto; run `cargo xtask test --system`"]
 async fn instance_matches_its_spec() {
     let moto = MotoServer::start().await.unwrap();
     let aws = provider(&moto).await;

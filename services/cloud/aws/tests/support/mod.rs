@@ -50,6 +50,8 @@ pub enum InjectedFault {
     NoInstances,
     /// The same for `DescribeSnapshots`.
     NoSnapshots,
+    /// The same for `DescribeVolumes`.
+    NoVolumes,
     /// Forwards the request, and reports every attachment in the response as one that began years ago and has not ended.
     StuckAttachments,
 }
@@ -549,6 +551,9 @@ async fn proxy_request(State(proxy): State<FaultProxy>, request: Request) -> Res
         }
         Some(InjectedFault::NoSnapshots) => {
             return "<DescribeSnapshotsResponse><snapshotSet/></DescribeSnapshotsResponse>".into_response();
+        }
+        Some(InjectedFault::NoVolumes) => {
+            return "<DescribeVolumesResponse><volumeSet/></DescribeVolumesResponse>".into_response();
         }
         Some(InjectedFault::DropResponse | InjectedFault::HoldResponse | InjectedFault::StuckAttachments)
         | None => {}
