@@ -88,6 +88,7 @@ pub enum HealthReason {
     NodeNotReady,
     ReplicaDown,
     Quarantined,
+    SnapshotsInconsistent,
     WebhookSlow,
     HostBusy,
     /// A value from a newer version.
@@ -109,6 +110,7 @@ impl HealthReason {
             HealthReason::NodeNotReady => "NodeNotReady",
             HealthReason::ReplicaDown => "ReplicaDown",
             HealthReason::Quarantined => "Quarantined",
+            HealthReason::SnapshotsInconsistent => "SnapshotsInconsistent",
             HealthReason::WebhookSlow => "WebhookSlow",
             HealthReason::HostBusy => "HostBusy",
             HealthReason::Unknown => "Unknown",
@@ -130,6 +132,7 @@ pub struct HealthObservation {
     pub failing_balancers: u32,
     pub failing_pools: u32,
     pub unready_nodes: u32,
+    pub separate_snapshot_sets: u32,
 }
 
 /// The message of [`HealthReason::HostBusy`].
@@ -210,6 +213,10 @@ fn problems(cluster: &Cluster, observed: &HealthObservation) -> Vec<(HealthReaso
             HealthReason::Quarantined,
             cluster.quarantine.as_ref().map(|_| "the cluster is quarantined".to_owned()),
         ),
+        (
+            HealthReason::SnapshotsInconsistent,
+            counted(observed.separate_snapshot_sets, "volume snapshot set", "not from one moment"),
+        ),
         (HealthReason::WebhookSlow, counted(observed.slow_webhooks, "admission webhook", "slow")),
         (HealthReason::HostBusy, is_slowed.then(|| HOST_BUSY.to_owned())),
     ];
@@ -261,6 +268,11 @@ mod tests {
             (json!({}), HealthObservation { failing_webhooks: 1, ..busy }, "degraded WebhookFailing"),
             (json!({}), HealthObservation { failing_balancers: 1, ..good }, "degraded LoadBalancerFailing"),
             (json!({}), HealthObservation { failing_pools: 1, ..good }, "degraded NodePoolFailing"),
+            (
+                json!({}),
+                HealthObservation { separate_snapshot_sets: 1, ..busy },
+                "degraded SnapshotsInconsistent",
+            ),
             (json!({}), HealthObservation { unready_nodes: 1, ..good }, "degraded NodeNotReady"),
             (json!({}), HealthObservation { healthy_replicas: 2, ..good }, "degraded ReplicaDown"),
             (json!({"quarantine": quarantine}), good, "degraded Quarantined"),

@@ -65,7 +65,7 @@ pub struct ClusterNodeCounts {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ClusterCondition {
     /// `Available`, `ReplicasHealthy`, `NodesReady`, `NodePoolsHealthy`, `LoadBalancersHealthy`, `WebhooksHealthy`,
-    /// `HostsResponsive`, `JoinsAccepted`, `Progressing`, `Quarantined` or `ChangesConfirmed`.
+    /// `SnapshotsConsistent`, `HostsResponsive`, `JoinsAccepted`, `Progressing`, `Quarantined` or `ChangesConfirmed`.
     #[serde(rename = "type")]
     pub kind: String,
     /// `True`, `False` or `Unknown`.
@@ -97,6 +97,25 @@ pub struct FailingBalancer {
     /// `namespace/name` of its Service.
     pub service: String,
     pub message: String,
+}
+
+/// Asks the leader for the latest scheduled snapshot sets that are not from one moment. The response is `None` if the
+/// cluster is hibernated.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct SeparateSnapshotSetsQuery {}
+
+impl ClusterQuery for SeparateSnapshotSetsQuery {
+    const NAME: &'static str = "separate_snapshot_sets";
+    type Response = Option<Vec<SeparateSnapshotSet>>;
+}
+
+/// The snapshots of one pod's volumes, between which the pod may have written.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SeparateSnapshotSet {
+    /// `namespace/name` of one of the claims.
+    pub claim: String,
+    /// Includes the remedy.
+    pub cause: String,
 }
 
 /// Asks a replica for the problems that its requests have shown. It does not wake the cluster.

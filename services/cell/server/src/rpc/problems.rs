@@ -2,12 +2,13 @@
 
 use std::sync::Arc;
 
-use fleet_model::cluster_status::{RequestProblems, WebhookProblem};
+use fleet_model::cluster_status::{RequestProblems, SeparateSnapshotSet, WebhookProblem};
 use fleet_rpc::{ClusterReport, NodePoolReport, TenantProblems};
 use tonic::Status;
 
 use crate::cluster::hosted::HostedCluster;
 use crate::cluster::nodes;
+use crate::rpc::dry_run::awake_leader;
 use crate::rpc::service::{CellService, parse_cluster_id};
 
 /// Counting stops here, because it runs twice a second under the lock of the cloud controllers.
@@ -18,6 +19,7 @@ pub(crate) fn count(hosted: &Arc<HostedCluster>, report: Option<&ClusterReport>)
     let calls = hosted.plane().bad_webhook_calls();
     let failing_webhooks = calls.iter().filter(|call| call.error.is_some()).count();
     let balancers = hosted.cloud_state().control.balancer_errors(MAX_COUNTED_BALANCERS).unwrap_or_default();
+    let separate_sets = hosted.cloud_state().control.separate_snapshot_sets().unwrap_or_default();
     let pools = report.iter().flat_map(|report| &report.cloud).flat_map(|cloud| &cloud.node_pools);
 
     let problems = TenantProblems {
@@ -26,6 +28,7 @@ pub(crate) fn count(hosted: &Arc<HostedCluster>, report: Option<&ClusterReport>)
         failing_balancers: balancers.len() as u32,
         failing_pools: pools.filter(|pool| is_failing(pool)).count() as u32,
         unready_nodes: hosted.group().leader_term().map_or(0, |_| nodes::unready(hosted)),
+        separate_snapshot_sets: separate_sets.len() as u32,
     };
     (problems != TenantProblems::default()).then_some(problems)
 }
@@ -34,6 +37,16 @@ pub(crate) fn count(hosted: &Arc<HostedCluster>, report: Option<&ClusterReport>)
 fn is_failing(pool: &NodePoolReport) -> bool {
     pool.conditions.iter().any(|condition| condition.kind != "RollingUpdate")
         || pool.machines.iter().any(|machine| machine.state == "failed")
+}
+
+/// Handles a `SeparateSnapshotSetsQuery`.
+pub(crate) fn separate_snapshot_sets(
+    service: &CellService,
+    id: &str,
+) -> Result<Option<Vec<SeparateSnapshotSet>>, Status> {
+    let Some(hosted) = awake_leader(service, id)? else { return Ok(None) };
+    let sets = hosted.cloud_state().control.separate_snapshot_sets();
+    Ok(sets.map(|sets| sets.into_iter().map(|(claim, cause)| SeparateSnapshotSet { claim, cause }).collect()))
 }
 
 /// Handles a `RequestProblemsQuery`.

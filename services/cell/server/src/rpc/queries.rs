@@ -80,6 +80,12 @@ pub(crate) async fn handle(service: &CellService, request: &QueryClusterRequest)
             })
             .await
         }
+        fleet_model::cluster_status::SeparateSnapshotSetsQuery::NAME => {
+            respond(json, |_: fleet_model::cluster_status::SeparateSnapshotSetsQuery| {
+                std::future::ready(super::problems::separate_snapshot_sets(service, id))
+            })
+            .await
+        }
         fleet_model::cluster_status::RequestProblemsQuery::NAME => {
             respond(json, |_: fleet_model::cluster_status::RequestProblemsQuery| {
                 std::future::ready(crate::rpc::problems::describe(service, id))

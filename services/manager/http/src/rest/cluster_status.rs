@@ -10,7 +10,7 @@ use base_clock::Timestamp;
 use fleet_model::cluster_health::{HOST_BUSY, HealthReason};
 use fleet_model::cluster_status::{
     ClusterCondition, ClusterStatus, CountNodes, FailingBalancer, FailingBalancersQuery, RejectedJoin,
-    RequestProblems, RequestProblemsQuery, WebhookProblem,
+    RequestProblems, RequestProblemsQuery, SeparateSnapshotSet, SeparateSnapshotSetsQuery, WebhookProblem,
 };
 use fleet_model::{Cluster, ClusterQuery, ClusterState, MachineState, NodePool, NodePoolState};
 use manager_db::MAX_POOLS;
@@ -53,11 +53,12 @@ pub(super) async fn get(
         _ => Some(obstacle.is_none()),
     };
 
-    let (nodes, failing_balancers, request_problems) = match obstacle {
-        Some(_) => (None, None, None),
+    let (nodes, failing_balancers, separate_sets, request_problems) = match obstacle {
+        Some(_) => (None, None, None, None),
         None => tokio::join!(
             ask(&state, &cluster, CountNodes {}),
             ask(&state, &cluster, FailingBalancersQuery {}),
+            ask(&state, &cluster, SeparateSnapshotSetsQuery {}),
             request_problems(&state, &cluster),
         ),
     };
@@ -74,7 +75,20 @@ pub(super) async fn get(
     let pools = pools.into_iter().map(|pool| redactor.pool(cluster.id, pool));
     let pool_problems = pools.filter_map(|pool| pool_problem(&pool)).collect();
     let balancer_problems = match failing_balancers {
-        Some(failing) => Some(balancer_problems(&state, &ctx, failing).await?),
+        Some(failing) => {
+            let problems = failing.into_iter().map(balancer_problem).collect();
+            Some(visible_problems(&state, &ctx, problems, "failing load balancers").await?)
+        }
+        None => None,
+    };
+    let snapshot_problems = match separate_sets {
+        Some(sets) => {
+            let problems = sets.into_iter().map(snapshot_problem).collect();
+            Some(
+                visible_problems(&state, &ctx, problems, "snapshot sets that are not from one moment")
+                    .await?,
+            )
+        }
         None => None,
     };
 
@@ -105,6 +119,7 @@ pub(super) async fn get(
         health("NodePoolsHealthy", Some(pool_problems)),
         health("LoadBalancersHealthy", balancer_problems),
         health("WebhooksHealthy", webhook_problems),
+        health("SnapshotsConsistent", snapshot_problems),
         condition(
             "HostsResponsive",
             is_reported.then_some(!observed.is_host_busy),
@@ -228,27 +243,42 @@ fn pool_problem(pool: &NodePool) -> Option<String> {
     Some(format!("node pool {}: {reason}", pool.name))
 }
 
-/// Describes the failing load balancers in the caller's namespaces. A caller who may not read Services learns no names.
-async fn balancer_problems(
+/// A problem of one of the tenant's objects.
+struct ObjectProblem {
+    /// `namespace/name`
+    object: String,
+    description: String,
+}
+
+fn balancer_problem(FailingBalancer { service, message }: FailingBalancer) -> ObjectProblem {
+    ObjectProblem { description: format!("Service {service}: {message}"), object: service }
+}
+
+fn snapshot_problem(SeparateSnapshotSet { claim, cause }: SeparateSnapshotSet) -> ObjectProblem {
+    let description = format!("the latest snapshot set of claim {claim} is not from one moment: {cause}");
+    ObjectProblem { object: claim, description }
+}
+
+/// Describes the problems in the caller's namespaces. A caller who may not read objects learns only their number.
+async fn visible_problems(
     state: &LifecycleState,
     ctx: &ClusterContext,
-    mut failing: Vec<FailingBalancer>,
+    mut problems: Vec<ObjectProblem>,
+    plural: &str,
 ) -> ApiResult<Vec<String>> {
     if let AccessScope::Namespaces(names) = ctx.scope() {
-        failing.retain(|balancer| {
-            balancer.service.split_once('/').is_some_and(|(name, _)| names.contains(name))
-        });
+        problems
+            .retain(|problem| problem.object.split_once('/').is_some_and(|(name, _)| names.contains(name)));
     }
-    if failing.is_empty() {
+    if problems.is_empty() {
         return Ok(Vec::new());
     }
 
     let data_access = require_data_access(state, &ctx.caller, &ctx.organization, &ctx.cluster).await;
     if !permissions::is_allowed(data_access)? {
-        return Ok(vec![format!("failing load balancers: {}", failing.len())]);
+        return Ok(vec![format!("{plural}: {}", problems.len())]);
     }
-    let describe = |balancer: FailingBalancer| format!("Service {}: {}", balancer.service, balancer.message);
-    Ok(failing.into_iter().map(describe).collect())
+    Ok(problems.into_iter().map(|problem| problem.description).collect())
 }
 
 /// Returns a condition that holds if there are no `problems`, and is unknown without the list.

@@ -58,6 +58,8 @@ impl ObservedFleet {
             observed.failing_balancers = observed.failing_balancers.max(problems.failing_balancers);
             observed.failing_pools = observed.failing_pools.max(problems.failing_pools);
             observed.unready_nodes = observed.unready_nodes.max(problems.unready_nodes);
+            observed.separate_snapshot_sets =
+                observed.separate_snapshot_sets.max(problems.separate_snapshot_sets);
         }
         observed
     }

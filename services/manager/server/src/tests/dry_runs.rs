@@ -1,7 +1,7 @@
 //! Tests dry runs, defaults and the conditions of pools and load balancers. A fake cell supplies the numbers, and
 //! `tests/tests/cloud.rs` checks those of a real one.
 
-use fleet_model::cluster_status::FailingBalancersQuery;
+use fleet_model::cluster_status::{FailingBalancersQuery, SeparateSnapshotSetsQuery};
 use fleet_model::dry_run::{DisruptionQuery, MissingNamespacesQuery};
 use fleet_model::{ClusterQuery, Machine, MachineState, NodePoolCondition, Role};
 use fleet_rpc::{ActivityDefaults, ProviderReport};
@@ -295,6 +295,8 @@ async fn conditions_name_their_culprits(
     let harness = &fleet.harness;
     let failing = json!([{"service": "web/front", "message": "no address"}]);
     fleet.cell.set_query_response(FailingBalancersQuery::NAME, failing.to_string());
+    let separate = json!([{"claim": "web/data", "cause": "no pause"}]);
+    fleet.cell.set_query_response(SeparateSnapshotSetsQuery::NAME, separate.to_string());
     let bob = &harness.member("red", "bob@red.example", "developer").await;
     let entry =
         json!({"name": "bob", "principal": "bob@red.example", "policy": "edit", "namespaces": ["shop"]});
@@ -305,6 +307,14 @@ async fn conditions_name_their_culprits(
         (admin, "LoadBalancersHealthy", "False", "Service web/front: no address"),
         (operator, "LoadBalancersHealthy", "False", "failing load balancers: 1"),
         (bob, "LoadBalancersHealthy", "True", ""),
+        (
+            admin,
+            "SnapshotsConsistent",
+            "False",
+            "the latest snapshot set of claim web/data is not from one moment: no pause",
+        ),
+        (operator, "SnapshotsConsistent", "False", "snapshot sets that are not from one moment: 1"),
+        (bob, "SnapshotsConsistent", "True", ""),
     ] {
         let observed =
             harness.send(caller, "GET", &format!("{DEMO}/status"), None).await.expect_status(200).body;

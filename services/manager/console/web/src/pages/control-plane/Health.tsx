@@ -20,6 +20,7 @@ const CONDITIONS: Record<string, readonly [string, Tone, Tone]> = {
   NodePoolsHealthy: ["All node pools are healthy", "good", "bad"],
   LoadBalancersHealthy: ["All load balancers are healthy", "good", "bad"],
   WebhooksHealthy: ["All admission webhooks respond in time", "good", "bad"],
+  SnapshotsConsistent: ["The latest snapshots of each pod's volumes are from one moment", "good", "bad"],
   HostsResponsive: ["The control plane's hosts have CPU time to spare", "good", "bad"],
   JoinsAccepted: ["No machine was refused in the last hour", "good", "bad"],
   ChangesConfirmed: ["All replicas have the latest access rules", "good", "busy"],

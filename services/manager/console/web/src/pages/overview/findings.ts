@@ -27,6 +27,7 @@ function about(kind: string, resource: string, metadata: Metadata, ...reasons: (
 const CONDITIONS: Record<string, Omit<Finding, "reason">> = {
   WebhooksHealthy: { subject: "Admission webhooks", target: { page: "health" } },
   LoadBalancersHealthy: { subject: "Load balancers", target: { page: "resources/services" } },
+  SnapshotsConsistent: { subject: "Volume snapshots", target: { page: "health" } },
   ReplicasHealthy: { subject: "Control plane replicas", target: { page: "health" } },
   HostsResponsive: { subject: "Control plane hosts", target: { page: "health" } },
   JoinsAccepted: { subject: "Joining machines", target: { page: "health" } },
