@@ -126,6 +126,7 @@ variable "settings" {
       interval_seconds  = optional(number)
       retention_seconds = optional(number)
       before_deletion   = optional(bool)
+      pause_writes      = optional(bool)
     }))
     confinement = optional(object({
       block_outbound          = bool

@@ -29,7 +29,8 @@ pub struct VolumeSnapshotSettings {
     #[schema(value_type = Option<bool>)]
     pub before_deletion: bool,
     /// True if a pod with several volumes may be paused for up to 15 seconds, so that their snapshots are from one
-    /// moment. That happens only where the provider cannot snapshot them together. The default is true.
+    /// moment. That happens only where the provider cannot snapshot them together. The default is true. Setting all of
+    /// `volume_snapshots` to null keeps this value.
     pub pause_writes: Option<bool>,
 }
 

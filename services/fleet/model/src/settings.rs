@@ -147,6 +147,10 @@ impl ControlPlaneSettings {
         if is_reset("/volume_snapshots") || is_reset("/volume_snapshots/before_deletion") {
             settings.volume_snapshots.before_deletion = true;
         }
+        // The Terraform provider of release 0.2.0 resets the whole group, although it does not know this member.
+        if is_reset("/volume_snapshots") {
+            settings.volume_snapshots.pause_writes = self.volume_snapshots.pause_writes;
+        }
         if is_reset("/restrict_cloud_resources") {
             settings.restrict_cloud_resources = self.restrict_cloud_resources;
         }
@@ -208,5 +212,22 @@ mod tests {
         let stored: ControlPlaneSettings = serde_json::from_str("{}").unwrap();
         let changed = stored.patched(&json!({"volume_snapshots": {"interval_seconds": 3600}})).unwrap();
         assert!(!changed.volume_snapshots.before_deletion);
+    }
+
+    #[test]
+    fn only_a_patch_that_names_pause_writes_changes_it() {
+        assert!(ControlPlaneSettings::default().volume_snapshots.may_pause_writes());
+
+        let stored = json!({"volume_snapshots": {"pause_writes": false}});
+        let stored: ControlPlaneSettings = serde_json::from_value(stored).unwrap();
+        for (patch, expected) in [
+            (json!({"interval_seconds": 3600, "retention_seconds": null, "before_deletion": false}), false),
+            (json!(null), false),
+            (json!({"pause_writes": null}), true),
+            (json!({"pause_writes": true}), true),
+        ] {
+            let changed = stored.patched(&json!({"volume_snapshots": patch})).unwrap();
+            assert_eq!(changed.volume_snapshots.may_pause_writes(), expected, "{patch}");
+        }
     }
 }

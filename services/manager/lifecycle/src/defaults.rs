@@ -114,6 +114,7 @@ fn settings(state: &LifecycleState, activity: Option<ActivityDefaults>) -> Contr
             retention_seconds: Some(to_setting(
                 fleet_model::VolumeSnapshotSettings::default().retention().as_secs(),
             )),
+            pause_writes: Some(fleet_model::VolumeSnapshotSettings::default().may_pause_writes()),
             ..ControlPlaneSettings::for_new_cluster().volume_snapshots
         },
         ..ControlPlaneSettings::for_new_cluster()

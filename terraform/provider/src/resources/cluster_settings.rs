@@ -141,6 +141,12 @@ fn attributes() -> Vec<Attribute> {
                      with true, unless it is a fork. Removing this argument sets it to true.",
                 )
                 .ignored_if_unset(),
+                Attribute::bool(
+                    "pause_writes",
+                    "If true, a pod with several volumes may be paused for up to 15 seconds, so that their snapshots \
+                     are from one moment. The default is true. Removing all of `volume_snapshots` keeps this value.",
+                )
+                .ignored_if_unset(),
             ],
         ),
         // Each limit is required, so that none is lifted by leaving it out.

@@ -194,7 +194,9 @@ impl ImpactBuilder {
 
     /// A shorter retention also applies to existing snapshots. A cluster that is opting in has none to lose.
     pub(super) fn snapshot_change(&mut self, before: VolumeSnapshotSettings, after: VolumeSnapshotSettings) {
-        if before != VolumeSnapshotSettings::default() && after.retention() < before.retention() {
+        let without_snapshots =
+            VolumeSnapshotSettings { pause_writes: before.pause_writes, ..Default::default() };
+        if before != without_snapshots && after.retention() < before.retention() {
             let oldest_kept = self.now.saturating_sub(after.retention()).unwrap_or(Timestamp::MIN);
             self.warn(format!("The automatic snapshots from before {} will be deleted.", time(oldest_kept)));
         }

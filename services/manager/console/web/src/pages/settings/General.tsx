@@ -45,6 +45,12 @@ const snapshotFields: readonly FieldSpec[] = [
     hint: "Undoing the deletion of a claim or a namespace then brings its data back.",
   },
   {
+    name: "volume_snapshots.pause_writes",
+    label: "Pause a pod to snapshot its volumes at one moment",
+    type: "switch",
+    hint: "For up to 15 seconds, and only if the pod has several volumes that the provider cannot snapshot together.",
+  },
+  {
     name: "volume_snapshots.retention_seconds",
     label: "Keep snapshots for",
     type: "duration",
