@@ -40,10 +40,11 @@ pub use owners::OwnerSelectors;
 pub use plugins::default_preemption::{DisruptionBudget, PreemptionCandidate, preempt};
 pub use plugins::dynamic_resources::DeviceClaim;
 pub use plugins::resources_fit::ResourceAmounts;
+pub use plugins::taint_toleration::is_startup_taint;
 pub use plugins::volume_binding::VolumeWrite;
 pub use plugins::{PluginSet, SchedulerPlugin};
 pub use profile::SchedulerProfile;
 pub use schedule::{
-    DaemonEligibility, FitError, ScheduleResult, check_daemon_eligibility, is_gated, schedule_pod,
+    DaemonEligibility, FitError, ScheduleResult, check_daemon_eligibility, is_gated, rank_nodes, schedule_pod,
 };
 pub use storage::{StorageCache, StorageKind};

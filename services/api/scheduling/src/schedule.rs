@@ -216,6 +216,20 @@ pub fn schedule_pod(
     cycle.reserve(slot, best, tie_breaker)
 }
 
+/// Returns the name and the score of each node on which `pod` fits, for a caller with preferences of its own.
+pub fn rank_nodes<'a>(
+    pod: &'a PodInfo,
+    cluster: &'a mut SchedulerCache,
+    profile: &'a SchedulerProfile,
+) -> Vec<(&'a str, i64)> {
+    let Ok(mut cycle) = SchedulingCycle::new(pod, cluster, profile) else { return Vec::new() };
+    let Ok(NodeRanking { slots, scores }) = cycle.rank(0) else { return Vec::new() };
+
+    let nodes = cycle.nodes;
+    let ranked = slots.into_iter().zip(scores);
+    ranked.filter_map(|(slot, score)| Some((nodes.get(slot)?.name.as_str(), score))).collect()
+}
+
 /// The feasible nodes (at least one) and their scores.
 pub(crate) struct NodeRanking {
     pub slots: Vec<usize>,

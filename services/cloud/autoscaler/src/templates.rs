@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api_machinery::steps;
-use api_scheduling::{NodeProperties, PodInfo, ResourceAmounts};
+use api_scheduling::{NodeProperties, PodInfo, ResourceAmounts, is_startup_taint};
 use base_clock::Timestamp;
 use base_ids::NodePoolId;
 use cloud_controllers::{MachineChoice, NodePoolSpec, VOLUME_DRIVER, node_labels, pool_marks};
@@ -26,18 +26,6 @@ use crate::objects::{ClusterObjects, ObservedNode};
 /// need that long to pull their images.
 pub(crate) const STARTUP_PERIOD: Duration = Duration::from_secs(300);
 
-/// The prefixes of taints that a new node loses by itself, besides those that end in `not-ready`.
-const STARTUP_TAINT_PREFIXES: [&str; 7] = [
-    "node.kubernetes.io/network-unavailable",
-    "node.cloudprovider.kubernetes.io/uninitialized",
-    "startup-taint.cluster-autoscaler.kubernetes.io/",
-    "ignore-taint.cluster-autoscaler.kubernetes.io/",
-    // The Node Readiness Controller, Nidhogg, and the CNI plug-ins of Kuma and of older versions of Istio.
-    "readiness.k8s.io/",
-    "nidhogg.uswitch.com/",
-    "NodeReadiness",
-];
-
 /// The kubelet's defaults, and a small root disk.
 const DEFAULT_MAX_PODS: u32 = 110;
 const DEFAULT_EVICTION_MEMORY_MIB: u32 = 100;
@@ -47,12 +35,6 @@ const DEFAULT_DISK_GIB: u32 = 20;
 const DEFAULT_MAX_VOLUMES: i32 = 25;
 
 const LABEL_ZONE: &str = "topology.kubernetes.io/zone";
-
-/// Returns true for a taint that an agent on the node removes when it is ready. The keys of Cilium, Istio, the CSI
-/// drivers of AWS and Kubernetes itself end in `not-ready`.
-pub(crate) fn is_startup_taint(key: &str) -> bool {
-    key.ends_with("not-ready") || STARTUP_TAINT_PREFIXES.iter().any(|prefix| key.starts_with(prefix))
-}
 
 /// A node as it will be when it has finished starting.
 #[derive(Debug, Clone, Default)]

@@ -9,7 +9,7 @@ use tenant_client::fake::FakeApi;
 
 use super::objects::ObservedNode;
 use super::plan::NodeTemplate;
-use super::templates::{PredictedNode, is_startup_taint};
+use super::templates::PredictedNode;
 use super::*;
 
 const ZONE: &str = "topology.kubernetes.io/zone";
@@ -426,7 +426,7 @@ fn well_known_startup_taints_are_recognized() {
         ("nvidia.com/gpu", false),
         ("node.kubernetes.io/disk-pressure", false),
     ] {
-        assert_eq!(is_startup_taint(key), expected, "{key}");
+        assert_eq!(api_scheduling::is_startup_taint(key), expected, "{key}");
     }
 }
 

@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 use crate::daemons::Daemon;
 use crate::objects::{ClusterObjects, ObservedNode, ObservedPod, PodState, digest};
 use crate::simulation::{Simulation, is_eligible};
-use crate::templates::{PredictedNode, STARTUP_PERIOD, declared_node, is_startup_taint};
+use crate::templates::{PredictedNode, STARTUP_PERIOD, declared_node};
 
 /// Time for which a miss holds. It starts above the default time for which a useless machine stays, and ends where one
 /// such machine per attempt costs little.
@@ -235,7 +235,7 @@ fn settings_digest(pool: &NodePoolSpec, machine_type: &str, daemons: &[Daemon]) 
 /// Returns true for a taint that keeps pods away, and that comes from neither a startup, a cordon nor an outage.
 fn is_unexpected(taint: &Taint) -> bool {
     taint.effect != "PreferNoSchedule"
-        && !is_startup_taint(&taint.key)
+        && !api_scheduling::is_startup_taint(&taint.key)
         && !taint.key.starts_with("roadstead.dev/")
         && !["node.kubernetes.io/unschedulable", "node.kubernetes.io/unreachable"]
             .contains(&taint.key.as_str())

@@ -9,6 +9,24 @@ use crate::change::ClusterEvent;
 use crate::model::{NodeInfo, PodInfo};
 use crate::plugins::{FilterRejection, FilterResult, PluginContext};
 
+/// The prefixes of taints that a new node loses by itself, besides those that end in `not-ready`.
+const STARTUP_TAINT_PREFIXES: [&str; 7] = [
+    "node.kubernetes.io/network-unavailable",
+    "node.cloudprovider.kubernetes.io/uninitialized",
+    "startup-taint.cluster-autoscaler.kubernetes.io/",
+    "ignore-taint.cluster-autoscaler.kubernetes.io/",
+    // The Node Readiness Controller, Nidhogg, and the CNI plug-ins of Kuma and of older versions of Istio.
+    "readiness.k8s.io/",
+    "nidhogg.uswitch.com/",
+    "NodeReadiness",
+];
+
+/// Returns true for a taint that an agent on the node removes when it is ready. The keys of Cilium, Istio, the CSI
+/// drivers of AWS and Kubernetes itself end in `not-ready`.
+pub fn is_startup_taint(key: &str) -> bool {
+    key.ends_with("not-ready") || STARTUP_TAINT_PREFIXES.iter().any(|prefix| key.starts_with(prefix))
+}
+
 /// Returns the first untolerated `NoSchedule` or `NoExecute` taint.
 pub(crate) fn find_untolerated_taint<'a>(
     tolerations: &[Toleration],

@@ -12,7 +12,7 @@ use serde_json::{Map, Value, json};
 type JsonObject = Map<String, Value>;
 
 /// Applies the defaults of a pod.
-pub(crate) fn default_pod(new: &mut Document) {
+pub fn default_pod(new: &mut Document) {
     let spec = new.object_mut("spec");
     for list in ["containers", "initContainers"] {
         for container in objects_mut(spec.get_mut(list)) {
