@@ -112,6 +112,7 @@ impl AwsProvider {
                     volumes: true,
                     snapshot_sets: true,
                     snapshots_fixed_at_start: true,
+                    copies_across_zones: true,
                     spot: true,
                     fixed_image: false,
                     max_disk_gib: None,

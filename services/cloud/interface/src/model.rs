@@ -186,6 +186,9 @@ pub struct ProviderCapabilities {
     /// True if the data of a single snapshot is fixed once the call that creates it returns. Otherwise it is fixed only
     /// once the snapshot is ready.
     pub snapshots_fixed_at_start: bool,
+    /// True if a volume from another cluster's snapshot is created in the requested zone. Otherwise it may stay in its
+    /// source's.
+    pub copies_across_zones: bool,
     pub spot: bool,
     /// True if machines cannot be given an image, an instance profile or user data.
     pub fixed_image: bool,

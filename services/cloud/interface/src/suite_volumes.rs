@@ -190,7 +190,8 @@ async fn sets_of_attached_volumes(harness: &SuiteHarness) {
 pub fn forked_volumes(harness: &SuiteHarness) -> BoxFuture<'_, ()> {
     Box::pin(async move {
         let cloud = &harness.cloud;
-        let zones = cloud.describe().await.expect("describe").zones;
+        let description = cloud.describe().await.expect("describe");
+        let zones = &description.zones;
         let in_zone = |zone: Option<&String>| VolumeSpec {
             size_bytes: GIB,
             zone: zone.expect("a zone").clone(),
@@ -224,7 +225,8 @@ pub fn forked_volumes(harness: &SuiteHarness) -> BoxFuture<'_, ()> {
             let mut spec = copy_of(&snapshot.id, Some(source));
             let copy = settle(harness, &spec).await;
             assert_eq!((copy.cluster, copy.size_bytes), (fork, GIB));
-            assert!([zones.first(), zones.last()].contains(&Some(&copy.zone)), "{copy:?}");
+            let may_stay = zones.first().filter(|_| !description.capabilities.copies_across_zones);
+            assert!([may_stay, zones.last()].contains(&Some(&copy.zone)), "{copy:?}");
 
             // Neither cluster can delete what the other has.
             for (caller, resource) in [(source, &copy), (fork, &snapshot), (fork, &original)] {

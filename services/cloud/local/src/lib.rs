@@ -203,6 +203,7 @@ impl LocalProvider {
                     volumes: has_volumes,
                     snapshot_sets: has_volumes,
                     snapshots_fixed_at_start: true,
+                    copies_across_zones: true,
                     fixed_image: true,
                     max_disk_gib: None,
                 },

@@ -88,6 +88,7 @@ impl OpenStackProvider {
                     udp: has_octavia,
                     networks: true,
                     volumes: session.endpoints.contains_key(&Service::Cinder),
+                    copies_across_zones: config.volume_zone.is_some(),
                     ..ProviderCapabilities::default()
                 },
                 machine_types: Vec::new(),

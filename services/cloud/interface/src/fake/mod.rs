@@ -318,6 +318,7 @@ impl CloudProvider for FakeProvider {
                     volumes: all,
                     snapshot_sets: state.has_snapshot_sets,
                     snapshots_fixed_at_start: !state.fixes_snapshots_late,
+                    copies_across_zones: true,
                     spot: all,
                     fixed_image: false,
                     max_disk_gib: Some(1000),
