@@ -52,6 +52,8 @@ impl ClusterRow {
 }
 
 /// Selects clusters with their organization's name and their running operation. `$rest` must be a literal.
+///
+/// `cluster.fork` is not that operation. It can wait for machines for long, and nothing may wait for it in turn.
 macro_rules! select_clusters {
     ($rest:literal) => {
         sql(concat!(
@@ -70,7 +72,7 @@ macro_rules! select_clusters {
                   WHERE r.cluster_id = c.id) AS cells,
                  (SELECT MAX(running.id) FROM operations running
                   WHERE running.cluster_id = c.id AND running.state = 'running'
-                      AND running.node_pool_id IS NULL) AS operation
+                      AND running.node_pool_id IS NULL AND running.kind <> 'cluster.fork') AS operation
              FROM clusters c JOIN organizations o ON o.id = c.organization_id ",
             $rest
         ))
@@ -175,7 +177,8 @@ impl ManagerDb {
         Ok(self.one::<IdRow>(sql("SELECT id FROM clusters LIMIT 1")).await?.is_some())
     }
 
-    /// Inserts a cluster together with its creation operation. Its cells must be in `shard`.
+    /// Inserts a cluster together with its creation operation, and a fork also with its copies and node pools. Its
+    /// cells must be in `shard`.
     pub fn insert_cluster<'a>(
         &'a self,
         organization: OrgId,
@@ -220,6 +223,9 @@ impl ManagerDb {
                 .bind(shard.as_str()),
             )
             .await?;
+            if let Some(origin) = origin {
+                insert_origin(&mut tx, operation, origin).await?;
+            }
             self.check_quotas(&mut tx, guard).await?;
 
             tx.run(super::metering::start_metering(cluster.id, cluster.created_at)).await?;
@@ -233,9 +239,6 @@ impl ManagerDb {
                 .await?;
             }
 
-            if let Some(origin) = origin {
-                insert_origin(&mut tx, operation, origin).await?;
-            }
             insert_operation(&mut tx, operation).await?;
             tx.commit().await
         })

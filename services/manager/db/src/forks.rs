@@ -1,16 +1,17 @@
-//! Queries for the source of each fork, and for the copies of volumes that it is still getting.
+//! Queries for the stored request of each fork, and for the copies of volumes that it is still getting.
 
 use base_clock::Timestamp;
 use base_ids::{ClusterId, OperationId};
 use fleet_model::backup::RestoreChoices;
-use fleet_model::{OperationKind, VolumeCopy};
+use fleet_model::{NodePool, OperationKind, VolumeCopy};
 use fleet_rpc::BackupPoint;
 
 use super::operations::insert_operation;
+use super::pools::insert_pool_row;
 use super::statement::DbTransaction;
 use super::{DbError, DbRow, FromDbRow, ManagerDb, OperationRow, sql, to_json};
 
-/// The state in another cluster's backup from which a fork is created.
+/// The state in another cluster's backup from which a fork is created, and everything else that the fork gets.
 #[derive(Debug, Clone)]
 pub struct ForkOrigin {
     pub source: ClusterId,
@@ -20,6 +21,10 @@ pub struct ForkOrigin {
     pub choices: RestoreChoices,
     /// The copies that begin when the fork is inserted. [`ManagerDb::fork_origin`] leaves this empty.
     pub copies: Vec<VolumeCopy>,
+    /// The node pools that are inserted with the fork. [`ManagerDb::fork_origin`] leaves this empty.
+    pub pools: Vec<NodePool>,
+    /// True if the fork may have an operation `cluster.fork`. It gets one only with copies or pools.
+    pub allows_fork_operation: bool,
 }
 
 /// The unfinished copies of one fork.
@@ -68,6 +73,8 @@ impl FromDbRow for ForkOrigin {
             )
             .map_err(decode_error)?,
             copies: Vec::new(),
+            pools: Vec::new(),
+            allows_fork_operation: false,
         })
     }
 }
@@ -137,7 +144,8 @@ async fn bump_generation(tx: &mut DbTransaction, id: ClusterId) -> Result<(), Db
     tx.run(bump.bind(id)).await.map(drop)
 }
 
-/// Records the origin of the fork that `creation` creates, and starts its copies.
+/// Records the origin of the fork that `creation` creates, and starts its copies and node pools. Their operations have
+/// the creation time of `creation`.
 pub(crate) async fn insert_origin(
     tx: &mut DbTransaction,
     creation: &OperationRow,
@@ -156,21 +164,36 @@ pub(crate) async fn insert_origin(
     .bind(origin.choices.replace_lost_volumes)
     .bind(origin.choices.to_json());
     tx.run(insert).await?;
-    if origin.copies.is_empty() {
-        return Ok(());
+
+    let operation_like = |id: OperationId, kind: OperationKind| {
+        let mut row = creation.clone();
+        row.operation.id = id;
+        row.operation.kind = kind;
+        row
+    };
+    if !origin.copies.is_empty() {
+        let insert =
+            sql("INSERT INTO volume_copies (fork_id, source_id, created_ms, copies) VALUES ($1, $2, $3, $4)")
+                .bind(id)
+                .bind(origin.source)
+                .bind(creation.operation.created_at)
+                .bind(to_json(&origin.copies));
+        tx.run(insert).await?;
+        bump_generation(tx, origin.source).await?;
+        insert_operation(tx, &operation_like(volume_copy_operation(id), OperationKind::VolumesCopy)).await?;
     }
 
-    let insert =
-        sql("INSERT INTO volume_copies (fork_id, source_id, created_ms, copies) VALUES ($1, $2, $3, $4)")
-            .bind(id)
-            .bind(origin.source)
-            .bind(creation.operation.created_at)
-            .bind(to_json(&origin.copies));
-    tx.run(insert).await?;
-    bump_generation(tx, origin.source).await?;
+    for pool in &origin.pools {
+        let mut row = operation_like(OperationId::generate(), OperationKind::NodePoolCreate);
+        row.operation.target = pool.name.to_string();
+        row.node_pool = Some(pool.id);
+        insert_pool_row(tx, id, pool).await?;
+        insert_operation(tx, &row).await?;
+    }
 
-    let mut copying = creation.clone();
-    copying.operation.id = volume_copy_operation(id);
-    copying.operation.kind = OperationKind::VolumesCopy;
-    insert_operation(tx, &copying).await
+    let has_more_steps = !origin.copies.is_empty() || !origin.pools.is_empty();
+    if has_more_steps && origin.allows_fork_operation {
+        insert_operation(tx, &operation_like(OperationId::generate(), OperationKind::ClusterFork)).await?;
+    }
+    Ok(())
 }

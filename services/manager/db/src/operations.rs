@@ -212,6 +212,22 @@ impl ManagerDb {
         Ok(known.map(|RunningRow(running, cluster)| (running, cluster)).collect())
     }
 
+    /// Returns the running operations `cluster.fork` of the whole fleet.
+    pub async fn running_fork_operations(&self) -> Result<Vec<OperationRow>, DbError> {
+        self.all(select_operations!("WHERE x.state = 'running' AND x.kind = 'cluster.fork'")).await
+    }
+
+    /// Returns the first operations that created the cluster, its volumes or one of its node pools, oldest first. They
+    /// include all that a fork was inserted with.
+    pub async fn creation_operations(&self, cluster: ClusterId) -> Result<Vec<Operation>, DbError> {
+        let select = select_operations!(
+            "WHERE x.cluster_id = $1
+                 AND x.kind IN ('cluster.create', 'cluster.fork', 'volumes.copy', 'nodepool.create')
+             ORDER BY x.created_ms, x.id LIMIT $2"
+        );
+        self.all(select.bind(cluster).bind(super::MAX_POOLS + 3)).await
+    }
+
     /// Updates an operation's progress and state. Returns false if it has already finished.
     pub async fn update_operation(
         &self,

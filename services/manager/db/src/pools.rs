@@ -305,23 +305,7 @@ impl ManagerDb {
             return Ok(PoolChange::TooMany);
         }
 
-        tx.run(
-            sql("INSERT INTO node_pools
-                     (id, cluster_id, name, size, provider, machine_type, labels, taints, created_ms, config)
-                 VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10)")
-            .bind(pool.id)
-            .bind(cluster)
-            .bind(&pool.name)
-            .bind(pool.size)
-            .bind(&pool.provider)
-            .bind(&pool.machine_type)
-            .bind(to_json(&pool.labels))
-            .bind(to_json(&pool.taints))
-            .bind(pool.created_at)
-            .bind(merge_patch::replace_stored(&pool.config, "{}")),
-        )
-        .await?;
-
+        insert_pool_row(&mut tx, cluster, pool).await?;
         self.check_quotas(&mut tx, guard).await?;
         insert_operation(&mut tx, operation).await?;
         tx.commit().await?;
@@ -498,6 +482,27 @@ impl ManagerDb {
         tx.commit().await?;
         Ok(true)
     }
+}
+
+pub(crate) async fn insert_pool_row(
+    tx: &mut DbTransaction,
+    cluster: ClusterId,
+    pool: &NodePool,
+) -> Result<(), DbError> {
+    let insert = sql("INSERT INTO node_pools
+             (id, cluster_id, name, size, provider, machine_type, labels, taints, created_ms, config)
+         VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10)")
+    .bind(pool.id)
+    .bind(cluster)
+    .bind(&pool.name)
+    .bind(pool.size)
+    .bind(&pool.provider)
+    .bind(&pool.machine_type)
+    .bind(to_json(&pool.labels))
+    .bind(to_json(&pool.taints))
+    .bind(pool.created_at)
+    .bind(merge_patch::replace_stored(&pool.config, "{}"));
+    tx.run(insert).await.map(drop)
 }
 
 pub(crate) async fn read_pool(

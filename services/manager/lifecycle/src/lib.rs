@@ -26,6 +26,7 @@ pub mod defaults;
 pub mod deletion;
 pub mod driver;
 pub mod feed_reader;
+pub mod forks;
 pub mod freshness;
 pub mod health;
 pub mod incidents;

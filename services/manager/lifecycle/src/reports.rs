@@ -338,7 +338,7 @@ async fn apply_report(state: &LifecycleState, cell: CellId, report: ClusterRepor
     Ok(())
 }
 
-/// Updates every running pool operation from the state of its pool.
+/// Updates every running pool operation from the state of its pool, and then the operations of forks.
 async fn update_operations(state: &LifecycleState) -> Result<(), DbError> {
     for (operation, cluster) in state.db.running_pool_operations().await? {
         let Some(id) = operation.node_pool else { continue };
@@ -361,7 +361,7 @@ async fn update_operations(state: &LifecycleState) -> Result<(), DbError> {
             state.changes.notify();
         }
     }
-    Ok(())
+    crate::forks::update_operations(state).await
 }
 
 fn to_machine(reported: &fleet_rpc::MachineReport) -> Option<Machine> {

@@ -1,25 +1,27 @@
-//! The handler that forks a cluster.
+//! The handler that forks a cluster. It makes every check that can refuse the fork before anything is stored.
 //!
-//! Not here: filling the fork (`manager_lifecycle::backup`), and copying its volumes (`volume_copies`).
+//! Not here: planning the fork, and completing it (`manager_lifecycle::forks`).
 
 use std::sync::Arc;
 
 use axum::Json;
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode};
-use base_ids::{ClusterId, OperationId};
-use fleet_model::backup::{CreateFork, Fork, PreviewAction, RestorePreviewQuery, RestoreTarget};
+use base_ids::{ClusterId, NodePoolId, OperationId};
+use fleet_model::backup::{CreateFork, Fork, RestorePreview, RestoreTarget};
+use fleet_model::gates::Gate;
 use fleet_model::{
-    Cluster, CreateCluster, CreateNodePool, MAX_POOL_SIZE, NodePool, NodePoolConfig, VolumeCopy,
+    Cluster, CreateCluster, CreateNodePool, MAX_POOL_SIZE, NodePool, Operation, OperationKind,
 };
 use manager_core::problem::{ApiError, FieldErrors};
-use manager_db::{ForkOrigin, MAX_POOLS, volume_copy_operation};
+use manager_db::ForkOrigin;
 use manager_identity::cluster_access::ClusterNeed;
 use manager_lifecycle::cloud::volume_copies;
+use manager_lifecycle::forks::{self, ForkQuery};
 use manager_lifecycle::restore::to_restore_point;
 use manager_lifecycle::{LifecycleState, backup, isolation};
 
-use super::access::OrganizationContext;
+use super::access::{ClusterContext, OrganizationContext};
 use super::body::JsonBody;
 use super::credentials::require_ready;
 use super::extract::NewId;
@@ -27,10 +29,10 @@ use super::{ApiResult, clusters, pools};
 
 #[utoipa::path(post, path = "/api/v1/organizations/{organization}/forks", operation_id = "fork_cluster",
     request_body = CreateFork, params(("organization" = String, Path)),
-    responses((status = 201, description = "The new cluster is ready. If creation takes longer than 10 s, its state is `creating` and \
-     `operation` identifies the running operation.", body = Fork,
-            headers(("Roadstead-Operation" = String, description = "ID of the operation that creates the cluster"))),
-        (status = 409, description = "The name is already in use, the source is quarantined, the backup does not contain this point or cannot be read, or a volume has no earlier snapshot.")))]
+    responses((status = 201, description = "The fork is stored, and is completed without the client. Its cluster is ready, or \
+     `creating` if that takes longer than 10 s. Wait for `operation`.", body = Fork,
+            headers(("Roadstead-Operation" = String, description = "ID of the operation that creates the fork"))),
+        (status = 409, description = "The name is already in use, the source is quarantined, the backup does not contain this point or cannot be read, a volume has no earlier snapshot, or a node pool cannot be created.")))]
 pub(super) async fn fork(
     state: State<Arc<LifecycleState>>,
     ctx: OrganizationContext,
@@ -38,9 +40,7 @@ pub(super) async fn fork(
     JsonBody(request): JsonBody<CreateFork>,
 ) -> ApiResult<(StatusCode, HeaderMap, Json<Fork>)> {
     let mut errors = FieldErrors::default();
-    if request.nodes.is_some_and(|nodes| nodes > MAX_POOL_SIZE) {
-        errors.check::<(), _>("/nodes", Err(format!("must be at most {MAX_POOL_SIZE}")));
-    }
+    errors.check("/nodes", check_nodes(request.nodes));
     let lifetime = fleet_model::settings::ControlPlaneSettings {
         time_to_live_seconds: request.time_to_live_seconds,
         ..Default::default()
@@ -50,15 +50,18 @@ pub(super) async fn fork(
 
     let source =
         state.db.cluster(ctx.organization.id, &request.source).await?.ok_or(ApiError::NotFound("cluster"))?;
-    let source = ctx.clone().into_cluster(&state, source, ClusterNeed::Data).await?.cluster;
+    let source_ctx = ctx.clone().into_cluster(&state, source, ClusterNeed::Data).await?;
+    let source = &source_ctx.cluster;
     super::hibernation::check_not_hibernated_by_operator(&state, &ctx.caller, source.id).await?;
     // The copy would cause the same fault in a shared cell.
-    isolation::check_not_quarantined(&source, "be forked")?;
+    isolation::check_not_quarantined(source, "be forked")?;
 
     let id = ClusterId::from_uuid(new_id.id);
-    let origin = match state.db.fork_origin(id).await? {
-        Some(stored_origin) => stored_origin,
-        None => choose_origin(&state, &ctx, &source, id, &request).await?,
+    let stored_origin = state.db.fork_origin(id).await?;
+    let is_repeated = stored_origin.is_some();
+    let origin = match stored_origin {
+        Some(origin) => origin,
+        None => Box::pin(choose_origin(&state, &source_ctx, id, &request)).await?,
     };
 
     let mut spec = source.spec.clone();
@@ -76,100 +79,145 @@ pub(super) async fn fork(
     };
     let (status, headers, Json(cluster)) =
         clusters::create_from(state.clone(), ctx.clone(), new_id, cluster, Some(&origin)).await?;
+    if let Some(nodes) = request.nodes.filter(|_| is_repeated) {
+        Box::pin(add_missing_pool(&state, ctx, new_id, source, &cluster, nodes)).await?;
+    }
 
-    let copying = state.db.operation(ctx.organization.id, volume_copy_operation(id)).await?;
-    let nodes_operation = match request.nodes {
-        Some(size) => Box::pin(add_pool(&state, ctx, new_id, &cluster, &origin, size)).await?,
-        None => None,
+    let operations = state.db.creation_operations(id).await?;
+    let operation = whole_operation(&operations);
+    let fork = Fork {
+        cluster,
+        point: to_restore_point(origin.state),
+        operation,
+        volumes_operation: find_operation(&operations, OperationKind::VolumesCopy),
+        nodes_operation: nodes_operation(&operations),
     };
-    let volumes_operation = copying.map(|row| row.operation.id).filter(|_| request.with_volumes);
-    let point = to_restore_point(origin.state);
-    Ok((status, headers, Json(Fork { cluster, point, volumes_operation, nodes_operation })))
+    Ok((status, operation.map_or(headers, clusters::operation_header), Json(fork)))
 }
 
-/// Fixes the state and the snapshots from which the fork `id` is made. It comes first, so that an unreadable point or a
-/// missing snapshot does not leave a cluster behind.
+pub(super) fn check_nodes(nodes: Option<u32>) -> Result<(), String> {
+    match nodes {
+        Some(nodes) if nodes > MAX_POOL_SIZE => Err(format!("must be at most {MAX_POOL_SIZE}")),
+        _ => Ok(()),
+    }
+}
+
+/// Returns the preview of a fork, and the node pools that it gets. The preview route and the fork both call this.
+pub(super) async fn plan(
+    state: &LifecycleState,
+    source: &ClusterContext,
+    query: ForkQuery,
+) -> ApiResult<(RestorePreview, Vec<NodePool>)> {
+    require_ready(&source.cluster)?;
+    let (preview, requests) = forks::plan(state, source.organization.id, &source.cluster, query).await?;
+
+    let mut planned = Vec::new();
+    for request in requests {
+        let name = request.name.clone();
+        let pool = admit_pool(state, source, request).await.map_err(|error| match error {
+            ApiError::Unusable(_) | ApiError::Fields(_) => {
+                let (_, _, reason) = error.response_parts();
+                ApiError::Conflict(format!("the fork cannot get a node pool like {name}: {reason}"))
+            }
+            other => other,
+        });
+        planned.push(pool?);
+    }
+    Ok((preview, planned))
+}
+
+/// The source stands in for the fork, which has its shard, version and access entries.
+async fn admit_pool(
+    state: &LifecycleState,
+    source: &ClusterContext,
+    request: CreateNodePool,
+) -> ApiResult<NodePool> {
+    pools::validate_create(state, &source.cluster, &request)?;
+    pools::admit_create(state, source, NodePoolId::generate(), request).await
+}
+
+/// Fixes the state, the snapshots and the node pools of the fork `id`.
 async fn choose_origin(
     state: &LifecycleState,
-    ctx: &OrganizationContext,
-    source: &Cluster,
+    source: &ClusterContext,
     id: ClusterId,
     request: &CreateFork,
 ) -> ApiResult<ForkOrigin> {
-    let by_operator = ctx.caller.is_operator();
+    let cluster = &source.cluster;
+    let by_operator = source.caller.is_operator();
     let choices = request.choices();
     let mut point = request.point;
     let mut copies = Vec::new();
+    let mut pools = Vec::new();
 
-    if choices.with_volumes {
-        require_ready(source)?;
-        let target = backup::resolve_point(state, source, point).await?;
-        let action = PreviewAction::Fork { point: target, may_raise_quota: by_operator };
-        let preview = backup::preview(state, source, &RestorePreviewQuery { action, choices }).await?;
-        // A later state could have claims for which there is no copy.
+    if choices.with_volumes || request.nodes.is_some() {
+        let target = backup::resolve_point(state, cluster, point).await?;
+        let query = ForkQuery { point: target, may_raise_quota: by_operator, choices, nodes: request.nodes };
+        let (preview, planned) = plan(state, source, query).await?;
+
+        // A later state could have claims for which there is no copy, and pods for which there is no pool.
         point = RestoreTarget::Revision(preview.point.revision).into();
-        copies = volume_copies::plan(source.id, id, &preview.volumes);
+        pools = planned;
+        if choices.with_volumes {
+            copies =
+                volume_copies::plan(cluster.id, id, &preview.volumes, choices.allow_inconsistent_volumes);
+        }
     }
 
-    let verified = super::backup::verify(state, source, point, !by_operator, backup::StandIn::IfLost).await?;
-    Ok(ForkOrigin { source: source.id, state: verified, by_operator, choices, copies })
+    let verified =
+        super::backup::verify(state, cluster, point, !by_operator, backup::StandIn::IfLost).await?;
+    let allows_fork_operation = state.settings().allows(Gate::ForkOperation);
+    Ok(ForkOrigin {
+        source: cluster.id,
+        state: verified,
+        by_operator,
+        choices,
+        copies,
+        pools,
+        allows_fork_operation,
+    })
 }
 
-/// Gives the fork its node pool, and returns the operation that creates the machines.
-async fn add_pool(
+/// Completes a repeated request whose first attempt reached a manager of release 0.2.0, which adds the pool last.
+async fn add_missing_pool(
     state: &State<Arc<LifecycleState>>,
     ctx: OrganizationContext,
     new_id: NewId,
+    source: &Cluster,
     fork: &Cluster,
-    origin: &ForkOrigin,
-    size: u32,
-) -> ApiResult<Option<OperationId>> {
-    // A repeated request has read an origin without its copies.
-    let rows = state.db.volume_copies_of(fork.id).await?;
-    let copy = origin.copies.first().or_else(|| rows.first()?.copies.first());
-    let pools = state.db.pools(origin.source, "", MAX_POOLS).await?;
-    let request = pool_like(&pools, copy, size);
+    nodes: u32,
+) -> ApiResult<()> {
+    let operations = state.db.creation_operations(fork.id).await?;
+    if find_operation(&operations, OperationKind::NodePoolCreate).is_some() {
+        return Ok(());
+    }
 
+    let rows = state.db.volume_copies_of(fork.id).await?;
+    let copy = rows.first().and_then(|row| row.copies.first());
+    let Some(request) = forks::missing_pool(state, ctx.organization.id, source, copy, nodes).await? else {
+        return Ok(());
+    };
     let ctx = ctx.into_cluster(state, fork.clone(), ClusterNeed::Data).await?;
-    match pools::create(state.clone(), ctx, new_id, JsonBody(request)).await {
-        Ok((_, _, Json(pool))) => Ok(pool.operation),
-        Err(error) => match error.response_parts() {
-            (status, _, message) if status.is_client_error() => Err(ApiError::Conflict(format!(
-                "the fork {} was created, but its node pool was not: {message}",
-                fork.name
-            ))),
-            _ => Err(error),
-        },
+    pools::create(state.clone(), ctx, new_id, JsonBody(request)).await.map(drop)
+}
+
+fn find_operation(operations: &[Operation], kind: OperationKind) -> Option<OperationId> {
+    operations.iter().find(|operation| operation.kind == kind).map(|operation| operation.id)
+}
+
+/// Returns the operation that covers all steps. For a fork without copies and pools, that is its cluster's creation.
+fn whole_operation(operations: &[Operation]) -> Option<OperationId> {
+    match operations {
+        [only] => Some(only.id),
+        _ => find_operation(operations, OperationKind::ClusterFork),
     }
 }
 
-/// Returns a pool on which the source's workloads fit, and which can attach `copy`. It has none of the settings that
-/// give machines the source's rights or scripts.
-fn pool_like(source_pools: &[NodePool], copy: Option<&VolumeCopy>, size: u32) -> CreateNodePool {
-    let candidates =
-        source_pools.iter().filter(|pool| copy.is_none_or(|copy| copy.provider == pool.provider));
-    let model = candidates.min_by_key(|pool| (!pool.taints.is_empty(), pool.created_at));
-
-    let mut config = NodePoolConfig::default();
-    config.zones.extend(copy.map(|copy| copy.zone.clone()));
-    if let Some(model) = model {
-        config.machine.disk_gib = model.config.machine.disk_gib;
-        config.node = model.config.node.clone();
-        // An older agent may be unable to confine pods.
-        config.node.kubernetes_version = None;
-    }
-
-    CreateNodePool {
-        name: model.map_or_else(|| "default".parse().expect("a valid name"), |pool| pool.name.clone()),
-        size,
-        machine_type: model.map(|pool| pool.machine_type.clone()).filter(|name| !name.is_empty()),
-        labels: model.map(|pool| pool.labels.clone()).unwrap_or_default(),
-        taints: Vec::new(),
-        provider: copy
-            .map(|copy| &copy.provider)
-            .or(model.map(|pool| &pool.provider))
-            .filter(|name| !name.is_empty())
-            .cloned(),
-        config: serde_json::to_value(config).ok(),
-    }
+/// Returns a running operation that ends no earlier than those of the node pools, if the fork has such a one.
+fn nodes_operation(operations: &[Operation]) -> Option<OperationId> {
+    let is_running_pool =
+        |operation: &&Operation| operation.kind == OperationKind::NodePoolCreate && operation.is_running();
+    let running: Vec<OperationId> =
+        operations.iter().filter(is_running_pool).map(|operation| operation.id).collect();
+    whole_operation(operations).filter(|_| running.len() > 1).or(running.first().copied())
 }

@@ -76,7 +76,11 @@ pub(super) async fn create(
 }
 
 /// Validates the constraints that the request's types do not express.
-fn validate_create(state: &LifecycleState, cluster: &Cluster, request: &CreateNodePool) -> ApiResult<()> {
+pub(super) fn validate_create(
+    state: &LifecycleState,
+    cluster: &Cluster,
+    request: &CreateNodePool,
+) -> ApiResult<()> {
     let provider = request.provider.as_deref();
     let machine_type = request.machine_type.as_deref();
     let mut errors = FieldErrors::default();
@@ -99,14 +103,13 @@ fn validate_create(state: &LifecycleState, cluster: &Cluster, request: &CreateNo
     errors.into_result()
 }
 
-/// Inserts a new pool and its creation operation, and returns the operation's ID. Returns `None` if an
-/// earlier attempt of the same request has already done so.
-async fn insert(
+/// Returns the pool that a valid request would create, after all checks that need no write.
+pub(super) async fn admit_create(
     state: &LifecycleState,
     ctx: &ClusterContext,
     id: NodePoolId,
     request: CreateNodePool,
-) -> ApiResult<Option<OperationId>> {
+) -> ApiResult<NodePool> {
     let cell = ctx.cluster.cells.first().copied();
     let requested_provider = request.provider.or_else(|| provider_of(&ctx.cluster).map(str::to_owned));
     let provider = requested_provider.or_else(|| state.providers.default_provider(cell?)).unwrap_or_default();
@@ -134,7 +137,18 @@ async fn insert(
         operation: None,
     };
     pool_check::admit(state, ctx.organization.id, None, &pool).await?;
+    Ok(pool)
+}
 
+/// Inserts a new pool and its creation operation, and returns the operation's ID. Returns `None` if an
+/// earlier attempt of the same request has already done so.
+async fn insert(
+    state: &LifecycleState,
+    ctx: &ClusterContext,
+    id: NodePoolId,
+    request: CreateNodePool,
+) -> ApiResult<Option<OperationId>> {
+    let pool = admit_create(state, ctx, id, request).await?;
     let operation = new_pool_operation(state, ctx, OperationKind::NodePoolCreate, &pool, None);
     match state.db.insert_pool(ctx.cluster.id, &pool, &operation).await {
         Ok(PoolChange::Done) => Ok(Some(operation.operation.id)),

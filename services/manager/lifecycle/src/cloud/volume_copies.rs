@@ -39,24 +39,26 @@ const MAX_COPIES: usize = 250;
 /// Maximum length of a cell's text in a row, which travels in two assignments.
 const MAX_TEXT_CHARS: usize = 400;
 
-/// Returns the copies that give `fork` the volumes of a preview. All volumes of a provider are placed in one zone, so
-/// that a single node can run the whole application.
-pub fn plan(source: ClusterId, fork: ClusterId, volumes: &[PreviewVolume]) -> Vec<VolumeCopy> {
-    let to_copy = |(index, volume): (usize, &PreviewVolume)| {
-        let first = volumes.iter().find(|other| other.provider == volume.provider).unwrap_or(volume);
-        VolumeCopy {
-            source,
-            claim: shorten(&volume.claim),
-            volume_id: shorten(&volume.volume_id),
-            provider: shorten(&volume.provider),
-            zone: shorten(&first.zone),
-            size_bytes: volume.size_bytes,
-            is_block: volume.is_block,
-            snapshot_token: volume.snapshot_id.is_none().then(|| format!("fork-{fork}-{index}")),
-            snapshot_id: volume.snapshot_id.as_deref().map(shorten),
-            problem: None,
-            allow_inconsistent: false,
-        }
+/// Returns the copies that give `fork` the volumes of a preview. With `allow_inconsistent`, the snapshots of a pod's
+/// volumes need not be from one moment.
+pub fn plan(
+    source: ClusterId,
+    fork: ClusterId,
+    volumes: &[PreviewVolume],
+    allow_inconsistent: bool,
+) -> Vec<VolumeCopy> {
+    let to_copy = |(index, volume): (usize, &PreviewVolume)| VolumeCopy {
+        source,
+        claim: shorten(&volume.claim),
+        volume_id: shorten(&volume.volume_id),
+        provider: shorten(&volume.provider),
+        zone: shorten(volume.target_zone.as_ref().unwrap_or(&volume.zone)),
+        size_bytes: volume.size_bytes,
+        is_block: volume.is_block,
+        snapshot_token: volume.snapshot_id.is_none().then(|| format!("fork-{fork}-{index}")),
+        snapshot_id: volume.snapshot_id.as_deref().map(shorten),
+        problem: None,
+        allow_inconsistent,
     };
     volumes.iter().take(MAX_COPIES).enumerate().map(to_copy).collect()
 }
@@ -187,6 +189,10 @@ async fn advance(state: &LifecycleState, row: &mut VolumeCopiesRow) -> Result<Op
         }
     }
 
+    if let Some(refusal) = find_inconsistency(&row.copies, &snapshots, &volumes) {
+        return Ok(refusal);
+    }
+
     // A deleted source keeps its snapshots until its purge.
     let is_purged = source.is_none() && state.db.cluster_row(row.source).await?.is_none();
     let is_lost = |index: usize| {
@@ -234,6 +240,25 @@ fn record_snapshot(copy: &mut VolumeCopy, snapshot: &CopyProgress) {
     };
 }
 
+/// Returns the failure if the source has given up on snapshots from one moment for a volume that the fork still needs.
+fn find_inconsistency(
+    copies: &[VolumeCopy],
+    snapshots: &[CopyProgress],
+    volumes: &[CopyProgress],
+) -> Option<OperationProgress> {
+    copies.iter().zip(snapshots).zip(volumes).find_map(|((copy, snapshot), volume)| match snapshot {
+        CopyProgress::NotFromOneMoment { reason } if *volume != CopyProgress::Finished => {
+            Some(failed(&format!(
+                "the snapshots of claim {} and the other volumes of its pod are not from one moment: {}; \
+             --allow-inconsistent-volumes accepts such snapshots",
+                copy.claim,
+                shorten(reason)
+            )))
+        }
+        _ => None,
+    })
+}
+
 /// Describes the copies as one operation. It fails only when no copy is left that can still succeed.
 fn summarize(
     copies: &[VolumeCopy],
@@ -278,7 +303,7 @@ mod tests {
             volume_id: format!("vol-{claim}"),
             provider: "aws".to_owned(),
             zone: zone.to_owned(),
-            target_zone: None,
+            target_zone: Some("a".to_owned()),
             size_bytes: 1 << 30,
             is_block: false,
             snapshot_id: snapshot_id.map(str::to_owned),
@@ -290,11 +315,11 @@ mod tests {
 
     fn copies() -> Vec<VolumeCopy> {
         let volumes = [volume("new", "a", None), volume("old", "b", Some("snap-old"))];
-        plan(ClusterId::generate(), ClusterId::generate(), &volumes)
+        plan(ClusterId::generate(), ClusterId::generate(), &volumes, false)
     }
 
     #[test]
-    fn copies_share_a_zone_and_a_chosen_snapshot_is_never_replaced() {
+    fn copies_are_in_their_planned_zone_and_a_chosen_snapshot_is_never_replaced() {
         let mut copies = copies();
         assert!(copies.iter().all(|copy| copy.zone == "a"));
         let token = copies[0].snapshot_token.as_deref().unwrap();

@@ -211,6 +211,8 @@ async fn an_entry_limits_a_developer(harness: &Harness) {
         by_operator: false,
         choices: Default::default(),
         copies: Vec::new(),
+        pools: Vec::new(),
+        allows_fork_operation: false,
     };
     for (name, origin, expected) in [("fork", Some(&origin), 0), ("new", None, 2)] {
         let new = Cluster { id: ClusterId::generate(), name: name.parse().unwrap(), ..row.cluster.clone() };
