@@ -55,6 +55,7 @@ pub use emulation::{LostFeature, lost_features};
 pub use error::{after_possible_write, is_store_failure, write_status};
 pub use kinds::flowcontrol::{MAX_FLOW_BYTES, MAX_FLOW_OBJECTS};
 pub use kinds::lease::DECLARED_LEASES;
+pub use kinds::pod_defaults::default_pod;
 pub use kinds::service_allocation::{reassign_service_allocations, service_allocations, service_ranges};
 pub use limit::OBJECT_LIMIT_BYTES;
 pub use normalize::MAX_ITEMS as MAX_LIST_ITEMS_PER_OBJECT;

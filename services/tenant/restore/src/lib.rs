@@ -14,6 +14,7 @@
 
 mod blocked;
 mod deletions;
+mod pools;
 mod review;
 mod rules;
 #[cfg(test)]
@@ -34,6 +35,7 @@ use store_mvcc::{
 };
 
 pub use deletions::{DeletionStart, DeletionTracker};
+pub use pools::{PlannedPool, PoolPlan, PoolTemplate, plan_pools};
 pub use review::{PlannedSnapshot, PlannedVolume, choose_earlier_snapshots, storage_bytes};
 pub use rules::{is_backed_up, is_essential, is_internal, is_viewable};
 pub use undelete::{
