@@ -107,6 +107,9 @@ pub struct SnapshotOrigin {
     /// The UID of the namespace that the claim was in. Empty if that is not known.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub namespace_uid: String,
+    /// The file system that the PersistentVolume named. Empty if that is not known.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub fs_type: String,
 }
 
 /// The snapshots that are taken, retried and deleted together. Each member has this record, and the same `created_at`.
@@ -135,7 +138,7 @@ pub enum SetConsistency {
     Separate,
 }
 
-/// The reason for which a snapshot was taken. Only a requested one has Kubernetes objects.
+/// The reason for which a snapshot was taken. Only a requested one is owned by Kubernetes objects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum SnapshotReason {

@@ -47,6 +47,8 @@ pub struct DesiredCloudState {
 pub struct FleetPolicy {
     /// False while a cell may still run a release that does not restrict the load balancers of every cluster.
     pub restricts_all_clusters: bool,
+    /// False while a cell may still run a release that misreads the VolumeSnapshots of automatic snapshots.
+    pub mirrors_snapshots: bool,
     /// The time for which a deletion can be undone. `None` if the fleet's settings do not say.
     pub backup_retention: Option<std::time::Duration>,
 }

@@ -16,6 +16,8 @@ pub enum Gate {
     RestrictedCloudResources,
     /// A manager of release 0.2.0 never ends the operation `cluster.fork`.
     ForkOperation,
+    /// A cell of release 0.2.0 takes the mirror of an automatic snapshot for a request to retain it.
+    SnapshotMirrors,
 }
 
 impl FleetSettings {

@@ -216,6 +216,7 @@ impl CloudProviders {
         let settings = self.link.settings.borrow();
         cloud_controllers::FleetPolicy {
             restricts_all_clusters: settings.allows(fleet_model::gates::Gate::RestrictedCloudResources),
+            mirrors_snapshots: settings.allows(fleet_model::gates::Gate::SnapshotMirrors),
             backup_retention: settings
                 .backup
                 .as_ref()

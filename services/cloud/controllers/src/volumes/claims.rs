@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use super::objects::{CLAIMS, CLASSES, FINALIZER, SNAPSHOT_GROUP, VOLUMES, bytes_at, format_bytes, str_at};
 use super::resources::{fields_of, resting_spec};
 use super::{DRIVER, JobProgress, JobResult, StorageError, VolumeController, VolumeKey, install, restored};
-use crate::ledger::{LedgerEntry, LedgerPhase, LedgerResource};
+use crate::ledger::{LedgerEntry, LedgerPhase, LedgerResource, SnapshotReason};
 
 pub(super) const STORAGE_PROVISIONER: &str = "volume.kubernetes.io/storage-provisioner";
 pub(super) const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
@@ -145,7 +145,7 @@ impl VolumeController {
         };
 
         let mut parameters = parameters_of(&class);
-        let fs_type = parameters.remove(FS_TYPE).unwrap_or_else(|| "ext4".to_owned());
+        let mut fs_type = parameters.remove(FS_TYPE).unwrap_or_else(|| "ext4".to_owned());
         let mut desired = VolumeSpec { size_bytes, parameters, ..resting_spec(&entry) };
         if claim.get("spec.dataSource").is_some() {
             let snapshot = self.snapshot_for(claim).await?;
@@ -158,6 +158,17 @@ impl VolumeController {
                 )));
             }
             desired.snapshot_id = snapshot.id().map(str::to_owned);
+
+            if let Some(origin) = snapshot.snapshot_origin() {
+                // The data is formatted already, whatever the class says.
+                if !origin.fs_type.is_empty() {
+                    fs_type.clone_from(&origin.fs_type);
+                }
+                // With an owner, a cloud whose snapshots stay in their zone creates the volume there, and the pod follows.
+                if origin.reason != SnapshotReason::Requested {
+                    desired.snapshot_owner = Some(self.context.cluster);
+                }
+            }
         }
 
         let volume = NewVolume { desired, fs_type: &fs_type, class_name: class.name(), class: &class };

@@ -27,11 +27,18 @@ const IS_DEFAULT_BETA: &str = "storageclass.beta.kubernetes.io/is-default-class"
 const FOLLOWS_DEFAULT: &str = "roadstead.dev/follows-default-class";
 /// An annotation of the class `cloud`. It holds a copy of the class that is being deleted and created again, in JSON.
 const PENDING_CLASS: &str = "disk.roadstead.dev/pending-class";
+/// An annotation of the CSIDriver, which lacks it if release 0.2.0 or an earlier one has installed it.
+const CREATED_VIEW_ROLE: &str = "disk.roadstead.dev/created-view-role";
 pub(super) const IS_DEFAULT_SNAPSHOT_CLASS: &str = "snapshot.storage.kubernetes.io/is-default-class";
 
 impl VolumeController {
     pub(super) async fn install(&self) -> JobResult {
-        if self.read(&DRIVERS, "", DRIVER).await?.is_some() {
+        if let Some(driver) = self.read(&DRIVERS, "", DRIVER).await? {
+            if driver.annotation(CREATED_VIEW_ROLE).is_none() {
+                self.create_view_role().await?;
+                let patch = json!({"metadata": {"annotations": {CREATED_VIEW_ROLE: "true"}}});
+                self.patch(&DRIVERS, &driver, patch).await?;
+            }
             return Ok(JobProgress::Done);
         }
 
@@ -44,14 +51,9 @@ impl VolumeController {
             self.create(&DEFINITIONS, "CustomResourceDefinition", definition(kind, plural, scope)).await?;
         }
 
-        let role = json!({
-            "metadata": {
-                "name": "roadstead:volume-snapshots",
-                "labels": {"rbac.authorization.k8s.io/aggregate-to-edit": "true"},
-            },
-            "rules": [{"apiGroups": [SNAPSHOT_GROUP], "resources": ["volumesnapshots"], "verbs": ["*"]}],
-        });
+        let role = snapshot_role("roadstead:volume-snapshots", "edit", &["*"]);
         self.create(&CLUSTER_ROLES, "ClusterRole", role).await?;
+        self.create_view_role().await?;
 
         let class = json!({
             "metadata": {"name": CLASS, "annotations": {IS_DEFAULT_SNAPSHOT_CLASS: "true"}},
@@ -63,10 +65,17 @@ impl VolumeController {
             created => created?,
         }
 
-        let driver =
-            json!({"metadata": {"name": DRIVER}, "spec": {"attachRequired": true, "fsGroupPolicy": "File"}});
+        let driver = json!({
+            "metadata": {"name": DRIVER, "annotations": {CREATED_VIEW_ROLE: "true"}},
+            "spec": {"attachRequired": true, "fsGroupPolicy": "File"},
+        });
         self.create(&DRIVERS, "CSIDriver", driver).await?;
         Ok(JobProgress::Done)
+    }
+
+    async fn create_view_role(&self) -> Result<(), Status> {
+        let role = snapshot_role("roadstead:volume-snapshots:view", "view", &["get", "list", "watch"]);
+        self.create(&CLUSTER_ROLES, "ClusterRole", role).await
     }
 
     async fn install_storage_class(&self) -> Result<(), Status> {
@@ -152,6 +161,15 @@ impl VolumeController {
     }
 }
 
+/// Returns a ClusterRole that adds `verbs` on VolumeSnapshots to a default role, and thus to access entries.
+fn snapshot_role(name: &str, aggregate_to: &str, verbs: &[&str]) -> Value {
+    let label = format!("rbac.authorization.k8s.io/aggregate-to-{aggregate_to}");
+    json!({
+        "metadata": {"name": name, "labels": {label: "true"}},
+        "rules": [{"apiGroups": [SNAPSHOT_GROUP], "resources": ["volumesnapshots"], "verbs": verbs}],
+    })
+}
+
 /// Returns a StorageClass of this driver.
 fn cloud_class(metadata: &Value, reclaim_policy: &str) -> Value {
     // Only machines of pools have this label, and only they can have volumes.
@@ -192,6 +210,10 @@ fn definition(kind: &str, plural: &str, scope: &str) -> Value {
     let column = |name: &str, kind: &str, path: &str| json!({"name": name, "type": kind, "jsonPath": path});
     let mut columns = match kind {
         "VolumeSnapshotClass" => vec![column("Driver", "string", ".driver")],
+        "VolumeSnapshot" => vec![
+            column("ReadyToUse", "boolean", ".status.readyToUse"),
+            column("RestoreSize", "string", ".status.restoreSize"),
+        ],
         _ => vec![column("ReadyToUse", "boolean", ".status.readyToUse")],
     };
     columns.push(column("Age", "date", ".metadata.creationTimestamp"));

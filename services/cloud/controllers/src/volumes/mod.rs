@@ -3,7 +3,8 @@
 //! It does the work of upstream's CSI sidecars, so the binder, the scheduler and the attach controller see an ordinary
 //! driver. `install` creates the StorageClass, `claims` provisions, `attachments` attaches, expands and reclaims,
 //! `snapshots` serves VolumeSnapshots, and `resources` makes the provider calls and ledger writes that they share.
-//! `automatic` takes the snapshots that have no objects, and `restored` gives their data to a restore's or a fork's claims.
+//! `automatic` takes the snapshots that only the ledger owns. `restored` gives their data to a restore's or a fork's
+//! claims, and `mirrors` to the users of a namespace.
 //!
 //! The watches only fill an index and a work queue. Jobs run one at a time and read current objects, so they need no
 //! locks. An ID in an object is only used to find a ledger entry, because tenants can write any object.
@@ -15,6 +16,7 @@ mod automatic;
 mod claims;
 mod handover;
 mod install;
+mod mirrors;
 mod objects;
 mod pause;
 mod resources;
@@ -69,7 +71,7 @@ enum VolumeKey {
         name: String,
     },
     Content(String),
-    /// All snapshots that have no objects.
+    /// All snapshots that no user has requested.
     AutomaticSnapshots,
     /// A ledger entry that is being deleted, or any entry during the final drain.
     Removal(ClientToken),
@@ -181,8 +183,14 @@ pub(crate) async fn run(context: Arc<CloudContext>) {
             released: BTreeSet::new(),
             set_attempts: automatic::SetAttempts::default(),
         };
-        // A cluster without volumes must not hold the memory of this future.
-        Box::pin(controller.run_until_drain_changes(&mut changes)).await;
+        let is_serving = controller.drain == DrainState::NotDraining;
+
+        // A cluster without volumes must not hold the memory of these futures.
+        tokio::select! {
+            biased;
+            () = Box::pin(controller.run_until_drain_changes(&mut changes)) => {}
+            () = Box::pin(mirrors::run(&context)), if is_serving => {}
+        }
     }
 }
 

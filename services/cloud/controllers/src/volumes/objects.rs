@@ -6,7 +6,9 @@ use serde_json::{Value, json};
 use tenant_client::{CreateOptions, DeleteOptions, ListOptions, PatchRequest};
 
 use super::{DRIVER, JobResult, StorageError, VolumeController};
+use crate::runner::CloudContext;
 
+pub(super) const NAMESPACES: Gvr = Gvr::core("namespaces");
 pub(super) const CLAIMS: Gvr = Gvr::core("persistentvolumeclaims");
 pub(super) const VOLUMES: Gvr = Gvr::core("persistentvolumes");
 pub(super) const ATTACHMENTS: Gvr = Gvr::new("storage.k8s.io", "v1", "volumeattachments");
@@ -54,6 +56,12 @@ pub(super) fn conditions_except(claim: &Document, types: &[&str]) -> Vec<Value> 
     conditions.filter(|condition| !types.iter().any(|name| condition["type"] == *name)).cloned().collect()
 }
 
+/// Reads all objects of a resource.
+pub(super) async fn read_documents(context: &CloudContext, resource: &Gvr) -> Result<Vec<Document>, Status> {
+    let listed = context.api.list(resource, ListOptions::default()).await?;
+    Ok(crate::parse::parse_each(&listed.items, |object| object.to_document().ok()).await)
+}
+
 fn namespace_of(object: &Document) -> Option<&str> {
     Some(object.namespace()).filter(|namespace| !namespace.is_empty())
 }
@@ -91,8 +99,7 @@ impl VolumeController {
     }
 
     pub(super) async fn read_all(&self, resource: &Gvr) -> Result<Vec<Document>, Status> {
-        let listed = self.context.api.list(resource, ListOptions::default()).await?;
-        Ok(crate::parse::parse_each(&listed.items, |object| object.to_document().ok()).await)
+        read_documents(&self.context, resource).await
     }
 
     /// Creates a cluster-scoped object, unless it exists.

@@ -6,7 +6,7 @@ use tenant_client::ListOptions;
 
 use super::objects::CLAIMS;
 use super::resources::fields_of;
-use super::restored;
+use super::{mirrors, restored};
 use crate::ledger::{LedgerEntry, LedgerResource, SnapshotReason};
 use crate::parse::parse_each;
 use crate::runner::CloudControllerHandle;
@@ -64,6 +64,13 @@ impl CloudControllerHandle {
                         "or its set is being copied into a new volume; try again when that has its data",
                     );
                 }
+            }
+
+            let members: Vec<LedgerEntry> = set.members.iter().copied().cloned().collect();
+            if mirrors::has_waiting_claim(&context, &claims, &members).await? {
+                return conflict(
+                    "or its set is the data source of a pending claim; use or delete that claim first",
+                );
             }
 
             // The first write makes the set unusable, so a failure leaves nothing that a restore would choose.

@@ -2,6 +2,8 @@
 //!
 //! A VolumeSnapshot gets a VolumeSnapshotContent and mirrors its status. The content owns the provider's snapshot.
 //! Contents have upstream's names, so a cluster can also run upstream's snapshot controller for other drivers.
+//!
+//! Not here: the VolumeSnapshots of automatic snapshots (`mirrors`).
 
 use api_machinery::{Document, Object};
 use api_reconcile::EventText;
@@ -16,8 +18,8 @@ use super::objects::{
     CLAIMS, CONTENTS, FINALIZER, SNAPSHOT_CLASSES, SNAPSHOTS, VOLUMES, format_bytes, str_at,
 };
 use super::resources::fields_of;
-use super::{DRIVER, JobProgress, JobResult, StorageError, VolumeController, VolumeKey};
-use crate::ledger::{LedgerEntry, LedgerPhase, LedgerResource, SnapshotReason};
+use super::{DRIVER, JobProgress, JobResult, StorageError, VolumeController, VolumeKey, mirrors};
+use crate::ledger::{LedgerEntry, LedgerPhase, LedgerResource, SetConsistency, SnapshotReason};
 
 /// The fields of a VolumeSnapshot or a VolumeSnapshotContent. Their definitions may not validate anything.
 #[derive(Default, Deserialize)]
@@ -111,7 +113,30 @@ pub(super) fn snapshot_key_of(content: &Object) -> Option<VolumeKey> {
 /// Returns true if `content` says that the snapshot `id` must be retained.
 pub(super) fn retains(content: &Document, id: &str) -> bool {
     let view = SnapshotView::of(content);
-    view.spec.driver == DRIVER && view.handle() == id && view.spec.deletion_policy != "Delete"
+    view.spec.driver == DRIVER
+        && view.handle() == id
+        && view.spec.deletion_policy != "Delete"
+        && !mirrors::is_mirror_content(content.name())
+}
+
+/// Returns true if `claim` is unbound, and names this VolumeSnapshot as its data source.
+pub(super) fn waits_for(claim: &Document, namespace: &str, name: &str) -> bool {
+    claim.namespace() == namespace
+        && str_at(claim, "spec.dataSource.kind") == "VolumeSnapshot"
+        && str_at(claim, "spec.dataSource.name") == name
+        && str_at(claim, "spec.volumeName").is_empty()
+        && !claim.is_deleting()
+}
+
+/// Checks a claim for the snapshot of a Block volume. The node's kernel would otherwise mount a file system that a pod
+/// has forged.
+pub(super) fn require_block_mode(claim: &Document) -> Result<(), StorageError> {
+    match str_at(claim, "spec.volumeMode") {
+        "Block" => Ok(()),
+        _ => {
+            Err(provisioning_failed("the snapshot of a Block volume can only be restored as a Block volume"))
+        }
+    }
 }
 
 /// Returns true if the merge patch `status` would change the object's status.
@@ -132,6 +157,10 @@ impl VolumeController {
                 return Ok(JobProgress::Waiting);
             }
             self.set_finalizer(&SNAPSHOTS, &snapshot, false).await?;
+            return Ok(JobProgress::Done);
+        }
+
+        if mirrors::is_mirror(&snapshot) {
             return Ok(JobProgress::Done);
         }
 
@@ -200,7 +229,8 @@ impl VolumeController {
             Err(status) if status.code == 404 => return Ok(false),
             listed => listed?,
         };
-        let mut views = contents.iter().filter(|content| !content.is_deleting()).map(SnapshotView::of);
+        let requested = contents.iter().filter(|content| !mirrors::is_mirror_content(content.name()));
+        let mut views = requested.filter(|content| !content.is_deleting()).map(SnapshotView::of);
         Ok(views.any(|view| {
             view.spec.driver == DRIVER && view.spec.source.volume_handle == id && !view.status.ready_to_use
         }))
@@ -208,13 +238,8 @@ impl VolumeController {
 
     /// Returns true if an unbound claim names `snapshot` as its data source.
     async fn has_waiting_claim(&self, snapshot: &Document) -> Result<bool, StorageError> {
-        Ok(self.read_all(&CLAIMS).await?.iter().any(|claim| {
-            claim.namespace() == snapshot.namespace()
-                && str_at(claim, "spec.dataSource.kind") == "VolumeSnapshot"
-                && str_at(claim, "spec.dataSource.name") == snapshot.name()
-                && str_at(claim, "spec.volumeName").is_empty()
-                && !claim.is_deleting()
-        }))
+        let claims = self.read_all(&CLAIMS).await?;
+        Ok(claims.iter().any(|claim| waits_for(claim, snapshot.namespace(), snapshot.name())))
     }
 
     /// Reads a VolumeSnapshot. One that is being deleted counts only while it has the driver's finalizer.
@@ -282,7 +307,7 @@ impl VolumeController {
     pub(super) async fn sync_content(&mut self, name: &str) -> JobResult {
         let Some(content) = self.read(&CONTENTS, "", name).await? else { return Ok(JobProgress::Done) };
         let view = SnapshotView::of(&content);
-        if view.spec.driver != DRIVER {
+        if view.spec.driver != DRIVER || mirrors::is_mirror_content(name) {
             return Ok(JobProgress::Done);
         }
 
@@ -392,7 +417,11 @@ impl VolumeController {
         let not_ready = || {
             provisioning_failed(format!("VolumeSnapshot {name} is not a ready snapshot of a cloud volume"))
         };
-        let snapshot = self.read_snapshot(claim.namespace(), name).await?.ok_or_else(not_ready)?;
+        let snapshot = self.read_snapshot(claim.namespace(), name).await?;
+        let Some(snapshot) = snapshot.filter(|snapshot| !mirrors::is_mirror(snapshot)) else {
+            return self.mirrored_snapshot_for(claim).await?.ok_or_else(not_ready);
+        };
+
         let content_name = SnapshotView::of(&snapshot).content_name(snapshot.uid());
         let content =
             SnapshotView::of(&self.read(&CONTENTS, "", &content_name).await?.ok_or_else(not_ready)?);
@@ -400,13 +429,16 @@ impl VolumeController {
         if content.spec.volume_snapshot_ref.uid != snapshot.uid() || !content.status.ready_to_use {
             return Err(not_ready());
         }
-        // The node's kernel would otherwise mount a file system that a pod has forged.
-        if content.spec.source_volume_mode == "Block" && str_at(claim, "spec.volumeMode") != "Block" {
-            return Err(provisioning_failed(
-                "the snapshot of a Block volume can only be restored as a Block volume",
-            ));
+        if content.spec.source_volume_mode == "Block" {
+            require_block_mode(claim)?;
         }
+
         let entry = self.entry_with_id(ResourceKind::Snapshot, content.handle());
-        entry.filter(|entry| !entry.is_deleting()).ok_or_else(not_ready)
+        let entry = entry.filter(|entry| !entry.is_deleting()).ok_or_else(not_ready)?;
+        // An admin's own content can name a scheduled snapshot.
+        if entry.snapshot_set().is_some_and(|set| set.consistency != SetConsistency::OneMoment) {
+            mirrors::require_consent(claim)?;
+        }
+        Ok(entry)
     }
 }

@@ -13,7 +13,7 @@ mod writers;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use api_machinery::{Document, Gvr};
+use api_machinery::Document;
 use api_reconcile::EventText;
 use base_clock::Timestamp;
 use cloud_interface::{ClientToken, DesiredResource, ResourceState};
@@ -21,16 +21,15 @@ use rand::RngExt;
 
 pub(super) use self::attempts::SetAttempts;
 use self::plan::{Candidate, PlanInputs, SetAction, SnapshotRequest};
-use super::objects::{CLAIMS, SNAPSHOT_FAILED_CONDITION, VOLUMES, str_at};
+use super::claims::FILE_SYSTEMS;
+use super::objects::{CLAIMS, NAMESPACES, SNAPSHOT_FAILED_CONDITION, VOLUMES, str_at};
 use super::resources::{fields_of, resting_spec};
-use super::{DRIVER, JobProgress, JobResult, StorageError, VolumeController, VolumeKey, restored};
+use super::{DRIVER, JobProgress, JobResult, StorageError, VolumeController, VolumeKey, mirrors, restored};
 use crate::ledger::{
     LedgerEntry, LedgerPhase, LedgerResource, SetConsistency, SnapshotOrigin, SnapshotReason, SnapshotSet,
     VolumeOwner,
 };
 use crate::snapshot_sets::is_snapshot_for;
-
-const NAMESPACES: Gvr = Gvr::core("namespaces");
 
 /// Longest time between two plans while snapshots can expire. Retention is a matter of hours.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
@@ -284,6 +283,11 @@ impl VolumeController {
             is_ready: false,
             set: None,
             namespace_uid: owner.map(|owner| owner.namespace_uid).unwrap_or_default(),
+            fs_type: FILE_SYSTEMS
+                .into_iter()
+                .find(|name| *name == str_at(&object, "spec.csi.fsType"))
+                .unwrap_or_default()
+                .to_owned(),
         })
     }
 
@@ -353,13 +357,13 @@ impl VolumeController {
     }
 
     async fn delete_set(&mut self, members: &[LedgerEntry]) -> JobResult {
-        // A restore may have chosen the set just before it expired.
+        // A restore or a user may have chosen the set just before it expired.
         let claims = self.read_all(&CLAIMS).await?;
         let is_chosen = members
             .iter()
             .filter_map(LedgerEntry::id)
             .any(|id| claims.iter().any(|claim| restored::waits_for_snapshot(claim, id)));
-        if !is_chosen {
+        if !is_chosen && !mirrors::has_waiting_claim(&self.context, &claims, members).await? {
             self.delete_members(members).await?;
         }
         Ok(JobProgress::Done)

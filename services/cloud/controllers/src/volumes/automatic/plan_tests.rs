@@ -35,6 +35,7 @@ fn snapshot(token: &str, reason: SnapshotReason, hour: i64, is_ready: bool) -> L
         is_ready,
         set: None,
         namespace_uid: String::new(),
+        fs_type: String::new(),
     };
     let origin = Some(Box::new(origin));
     entry(
