@@ -2,7 +2,7 @@
 
 use store_backup::{BackupError, RestorePoint};
 use store_raft::WriteError;
-use tenant_restore::UndeleteError;
+use tenant_restore::{SnapshotError, UndeleteError};
 
 /// A failed backup or restore operation. The messages are safe to show to the tenant.
 #[derive(Debug, thiserror::Error)]
@@ -25,10 +25,8 @@ pub enum RestoreError {
     TimedOut,
     #[error("the state exceeds the storage quota of a new cluster; only the operator can fork it")]
     TooLargeToFork,
-    #[error(
-        "these claims have no snapshot from before that point: {0}; choose a later point, or leave the volumes out"
-    )]
-    NoSnapshot(String),
+    #[error(transparent)]
+    Snapshots(#[from] SnapshotError),
     #[error(
         "the new volumes or snapshots need {needed_gib} GiB, but only {free_gib} GiB of the cluster's quota for volume_gib are free; delete volumes or VolumeSnapshots, shorten the retention of automatic snapshots, or ask the operator for a larger plan"
     )]
@@ -84,7 +82,7 @@ impl RestoreError {
             | Self::OverBudget
             | Self::TimedOut
             | Self::TooLargeToFork
-            | Self::NoSnapshot(_)
+            | Self::Snapshots(_)
             | Self::OverVolumeQuota { .. }
             | Self::SourceNotRunning
             | Self::NoKeys

@@ -16,6 +16,7 @@ pub mod audit;
 mod changes;
 mod cluster;
 mod config;
+mod deleted_volumes;
 mod destination;
 mod error;
 mod export;

@@ -2,6 +2,7 @@
 
 mod lists;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use api_copy::blocked::Inventory;
@@ -17,7 +18,7 @@ use tenant_restore::{PlanWarning, PlannedVolume, RestorePlan};
 use self::lists::{ChangeList, list_blocked, list_changes};
 use crate::jobs::{Job, JobKind};
 use crate::restore::{self, RestoreKind};
-use crate::{BackupService, OpenCluster, RestoreError};
+use crate::{BackupService, OpenCluster, RestoreError, deleted_volumes};
 
 /// Returns the preview, or the error with which the request itself would fail. Only a fork can do without `hosted`.
 pub(crate) async fn preview(
@@ -48,6 +49,12 @@ pub(crate) async fn preview(
 
     let gets_nodes =
         matches!(&query.action, PreviewAction::Fork { machines, .. } if machines.nodes > Some(0));
+    let point_of_data = match &query.action {
+        PreviewAction::Restore { point, .. } | PreviewAction::Fork { point, .. } if choices.with_volumes => {
+            Some(to_restore_point(*point))
+        }
+        _ => None,
+    };
     let (kind, space, past_state) = match query.action {
         PreviewAction::Restore { point, with_rbac } => {
             let space = writable()?.group().space().clone();
@@ -73,6 +80,11 @@ pub(crate) async fn preview(
         }
     };
 
+    let (past_state, deleted_volumes) = match point_of_data {
+        Some(point) => deleted_volumes::find(backups, &job, id, past_state, point).await?,
+        None => (past_state, BTreeSet::new()),
+    };
+
     let now = backups.clock.now();
     let admission = hosted.and_then(OpenCluster::admission_settings);
     let confines_pods = match kind {
@@ -81,7 +93,7 @@ pub(crate) async fn preview(
     };
     let volume_quota_gib = hosted.and_then(OpenCluster::volume_quota_gib);
     let plan = move || {
-        let mut plan = restore::plan(&kind, choices, &space, &past_state, now)?;
+        let mut plan = restore::plan(&kind, choices, &space, &past_state, &deleted_volumes, now)?;
         let current = base_fair_cpu::without_permit(|| space.entries());
         plan.check_pod_security(&current, admission.as_deref());
         let mut inventory = plan.inventory(&current, &past_state.entries, confines_pods);
@@ -95,7 +107,13 @@ pub(crate) async fn preview(
             }
             Some(source) => {
                 let entries = base_fair_cpu::without_permit(|| source.entries());
-                tenant_restore::choose_earlier_snapshots(&mut plan.volumes, &entries, &past_state.entries);
+                tenant_restore::choose_earlier_snapshots(
+                    &mut plan,
+                    &entries,
+                    &past_state.entries,
+                    &deleted_volumes,
+                    choices.allow_inconsistent_volumes,
+                );
                 restore::require_snapshots(&plan)
             }
             None if choices.with_volumes => restore::require_snapshots(&plan)
@@ -160,6 +178,7 @@ fn describe(
 
 fn to_preview_volume(volume: PlannedVolume) -> PreviewVolume {
     let PlannedVolume { claim, volume_id, provider, zone, size_bytes, is_block, snapshot } = volume;
+    let is_consistent = snapshot.as_ref().is_none_or(|snapshot| snapshot.is_consistent);
     let (snapshot_id, snapshot_time) = snapshot.map(|snapshot| (snapshot.id, snapshot.taken_at)).unzip();
     PreviewVolume {
         claim,
@@ -170,7 +189,7 @@ fn to_preview_volume(volume: PlannedVolume) -> PreviewVolume {
         is_block,
         snapshot_id,
         snapshot_time,
-        is_consistent: true,
+        is_consistent,
         target_zone: None,
         hourly_cost: None,
     }

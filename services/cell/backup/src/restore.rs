@@ -8,6 +8,7 @@
 //! Deadlines and memory limits apply only until the first write. After it, a job is resumed until it ends. It is
 //! abandoned only if its cluster is deleted, or if the backup that it needs stays unreadable for [`GIVE_UP_AFTER`].
 
+use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
@@ -31,7 +32,7 @@ use tokio::time::Instant;
 use crate::cluster::{CellReplicas, OpenCluster, is_leader};
 use crate::jobs::{Job, JobKind};
 use crate::timer::POLL_INTERVAL;
-use crate::{BackupService, RestoreError};
+use crate::{BackupService, RestoreError, deleted_volumes};
 
 /// The collection in which each command of a job records its progress.
 pub(crate) const JOB_COLLECTION: &str = "_restore";
@@ -53,8 +54,6 @@ const JOB_BYTES: i64 = 2048;
 const MAX_QUOTA_BYTES: u64 = 1 << 30;
 /// Maximum number of times a job is planned when client writes conflict with it.
 const MAX_PLAN_ATTEMPTS: u32 = 5;
-/// Maximum number of claims in an error, which travels in a gRPC header.
-const MAX_NAMED_CLAIMS: usize = 5;
 /// Poll interval of a leader whose control loops are waiting for a restore.
 const GATE_POLL: Duration = Duration::from_secs(1);
 /// Time that the leader's control loops get to stop.
@@ -97,6 +96,10 @@ pub(crate) struct RestoreJob {
     pub(crate) lost_volumes: u64,
     /// The number of objects that are still to be written or deleted.
     remaining: u64,
+    /// The IDs of the volumes whose deletion began just after the point. They are stored until the job ends, because its own
+    /// writes would change the result of a second search.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    deleted_volumes: BTreeSet<String>,
 }
 
 impl RestoreKind {
@@ -127,6 +130,7 @@ impl RestoreJob {
             rbac_withheld: 0,
             lost_volumes: 0,
             remaining: 0,
+            deleted_volumes: BTreeSet::new(),
         }
     }
 
@@ -298,7 +302,15 @@ async fn execute(
         }
     };
 
+    let (past_state, deleted_volumes) = match kind {
+        RestoreKind::Restore { .. } if new_job.choices.with_volumes => {
+            deleted_volumes::find(backups, &step, id, past_state, point).await?
+        }
+        _ => (past_state, BTreeSet::new()),
+    };
+
     let job = RestoreJob {
+        deleted_volumes,
         generation: past_state.generation,
         revision: past_state.at.revision.0,
         at_ms: past_state.at.at_ms,
@@ -488,12 +500,13 @@ async fn apply(
         let past_state = past_state.clone();
         let step = job.kind.job(hosted, job.has_begun());
         let choices = job.choices;
+        let deleted_volumes = job.deleted_volumes.clone();
         // A job that has begun must end. A claim that gets no volume then says so in a condition.
         let checks_volumes =
             choices.with_volumes && !job.has_begun() && !matches!(kind, RestoreKind::Fork { .. });
         let volume_quota_gib = hosted.volume_quota_gib();
         let plan = move || {
-            let plan = plan(&kind, choices, &space, &past_state, now)?;
+            let plan = plan(&kind, choices, &space, &past_state, &deleted_volumes, now)?;
             if checks_volumes {
                 require_snapshots(&plan)?;
                 require_volume_quota(&plan, &space, volume_quota_gib)?;
@@ -530,6 +543,7 @@ pub(crate) fn plan(
     choices: RestoreChoices,
     space: &KeySpace,
     past_state: &RestoredState,
+    deleted_volumes: &BTreeSet<String>,
     now: Timestamp,
 ) -> Result<RestorePlan, RestoreError> {
     let current = without_permit(|| space.entries());
@@ -545,9 +559,10 @@ pub(crate) fn plan(
         allow_inconsistent_volumes: choices.allow_inconsistent_volumes,
     };
     Ok(match kind {
-        RestoreKind::Restore { with_rbac } => tenant_restore::restore(
+        RestoreKind::Restore { with_rbac } => tenant_restore::restore_before_deletions(
             &current,
             &past_state.entries,
+            deleted_volumes,
             RestoreOptions { with_rbac: *with_rbac, ..options },
             now,
         ),
@@ -569,15 +584,9 @@ pub(crate) fn plan(
     })
 }
 
-/// Rejects a plan with a claim that is to get a new volume, and has no snapshot for it.
+/// Rejects a plan with a claim that is to get a new volume, and has no suitable snapshot for it.
 pub(crate) fn require_snapshots(plan: &RestorePlan) -> Result<(), RestoreError> {
-    let missing: Vec<&str> =
-        plan.volumes.iter().filter(|volume| volume.snapshot.is_none()).map(|volume| &*volume.claim).collect();
-    let mut names = missing[..missing.len().min(MAX_NAMED_CLAIMS)].join(", ");
-    if missing.len() > MAX_NAMED_CLAIMS {
-        names += &format!(" and {} more", missing.len() - MAX_NAMED_CLAIMS);
-    }
-    if missing.is_empty() { Ok(()) } else { Err(RestoreError::NoSnapshot(names)) }
+    plan.refusal.clone().map_or(Ok(()), |refusal| Err(refusal.into()))
 }
 
 /// Rejects a plan whose new volumes, or snapshots of the same size, do not fit beside those that `space` has. Its pods
@@ -680,6 +689,10 @@ async fn write_in_batches(
 
         updated_job.remaining = remaining_ops.len() as u64;
         let is_last = remaining_ops.as_slice().is_empty();
+        if is_last {
+            updated_job.deleted_volumes.clear();
+        }
+
         let (key, obsolete_key): (&StoreKey, &StoreKey) =
             if is_last { (&FINISHED, &PENDING) } else { (&PENDING, &FINISHED) };
         ops.extend([
@@ -785,7 +798,9 @@ mod tests {
             let default = group.space().quota();
             let [tenant_fork, operator_fork] = [false, true]
                 .map(|may_raise_quota| RestoreKind::Fork { source: ClusterId::generate(), may_raise_quota });
-            let plan = plan(&tenant_fork, RestoreChoices::default(), space, &past_state, NOW).unwrap();
+            let plan =
+                plan(&tenant_fork, RestoreChoices::default(), space, &past_state, &BTreeSet::new(), NOW)
+                    .unwrap();
             let result = ensure_quota(&group, term, &tenant_fork, &plan, NOW).await;
             assert_eq!((matches!(result, Err(RestoreError::OverQuota)), space.quota()), (!fits, default));
 

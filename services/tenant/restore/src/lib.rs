@@ -24,7 +24,7 @@ mod undelete;
 mod undo;
 mod warnings;
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
 use api_machinery::{Document, Object};
@@ -36,7 +36,10 @@ use store_mvcc::{
 
 pub use deletions::{DeletionStart, DeletionTracker};
 pub use pools::{PlannedPool, PoolPlan, PoolTemplate, plan_pools};
-pub use review::{PlannedSnapshot, PlannedVolume, choose_earlier_snapshots, storage_bytes};
+pub use review::{
+    DeletedVolumeSearch, OtherPoint, PlannedSnapshot, PlannedVolume, SnapshotError, choose_earlier_snapshots,
+    storage_bytes,
+};
 pub use rules::{is_backed_up, is_essential, is_internal, is_viewable};
 pub use undelete::{
     UndeleteError, check_undelete, finish_undelete, is_live, object_key, resource_of, undelete,
@@ -87,8 +90,10 @@ pub struct RestorePlan {
     pub rbac_withheld: usize,
     /// The number of claims whose volume is gone and is not replaced.
     pub lost_volumes: u64,
-    /// The claims that get new volumes from snapshots. A restore must be refused if one of them has no snapshot.
+    /// The claims that get new volumes from snapshots.
     pub volumes: Vec<PlannedVolume>,
+    /// Set if some of them have no suitable snapshot. The plan must then not begin.
+    pub refusal: Option<SnapshotError>,
     /// At most one for each reason.
     pub warnings: Vec<PlanWarning>,
 }
@@ -125,9 +130,22 @@ impl RestorePlan {
 /// back a revoked permission. Nodes, leases, events, keys and token Secrets are not restored. The allocations
 /// of restored Services are rebuilt, with `now` as their creation time.
 pub fn restore(current: &EntryMap, past: &EntryMap, options: RestoreOptions, now: Timestamp) -> RestorePlan {
+    restore_before_deletions(current, past, &BTreeSet::new(), options, now)
+}
+
+/// Like [`restore`], for a state that may be just before the deletion of volumes. `deleted_volumes` is the result of a
+/// [`DeletedVolumeSearch`]. A plan that completes an earlier one must get the same result.
+pub fn restore_before_deletions(
+    current: &EntryMap,
+    past: &EntryMap,
+    deleted_volumes: &BTreeSet<String>,
+    options: RestoreOptions,
+    now: Timestamp,
+) -> RestorePlan {
     let (desired, rbac_withheld) = desired_state(current, past, options.with_rbac, now);
     let warnings = WarningSet::default();
-    let review = Review { kind: PlanKind::Restore, current, past, desired, warnings, options, now };
+    let review =
+        Review { kind: PlanKind::Restore, current, past, desired, deleted_volumes, warnings, options, now };
     RestorePlan { rbac_withheld, ..review.into_plan(|desired| plan_difference(current, desired)) }
 }
 
@@ -171,7 +189,16 @@ pub fn fork(current: &EntryMap, past: &EntryMap, options: RestoreOptions, now: T
     let detached = past.values().filter_map(rules::entry_for_fork).map(|entry| (entry.key.clone(), entry));
     let (desired, _) = desired_state(current, &detached.collect(), true, now);
     let warnings = WarningSet::default();
-    let review = Review { kind: PlanKind::Fork, current, past, desired, warnings, options, now };
+    let review = Review {
+        kind: PlanKind::Fork,
+        current,
+        past,
+        desired,
+        deleted_volumes: &BTreeSet::new(),
+        warnings,
+        options,
+        now,
+    };
     review.into_plan(|desired| plan_difference(current, desired))
 }
 

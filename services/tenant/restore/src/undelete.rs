@@ -167,8 +167,16 @@ fn plan_undelete(
     let mut warnings = WarningSet::default();
     let mut reassigned = Vec::new();
     let conflict = allocate_addresses(current, &mut desired, &mut warnings, &mut reassigned, now);
-    let review =
-        Review { kind: PlanKind::Undelete(&deleted), current, past, desired, warnings, options, now };
+    let review = Review {
+        kind: PlanKind::Undelete(&deleted),
+        current,
+        past,
+        desired,
+        deleted_volumes: &BTreeSet::new(),
+        warnings,
+        options,
+        now,
+    };
     let mut plan = review.into_plan(|desired| {
         let replaced = desired.keys().filter_map(|key| Some((key.clone(), current.get(key)?.clone())));
         plan_difference(&replaced.collect(), desired)

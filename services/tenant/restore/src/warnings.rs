@@ -28,8 +28,13 @@ pub enum WarningReason {
     VolumeProbablyDeleted,
     VolumeNodeGone,
     VolumeTaken,
+    VolumeNotFromOneMoment,
     VolumeNotForked,
+    SnapshotsInconsistent,
     VolumeFromSnapshot,
+    NewerSnapshotsSkipped,
+    VolumeDeletionCanceled,
+    VolumeSwitched,
     VolumeReplaced,
     VolumeStateUnknown,
     ClaimKept,
@@ -104,9 +109,29 @@ impl WarningReason {
                 "The fork does not get the data of these claims. A fork with volumes gets it, but only for cloud volumes \
                  that are ready and have not been handed over."
             }
+            Self::VolumeNotFromOneMoment => {
+                "The volumes of these claims were deleted, and their snapshots are not from one moment with the other \
+                 volumes of their pods. With --allow-inconsistent-volumes, the claims get that data anyway."
+            }
+            Self::SnapshotsInconsistent => {
+                "The data of these claims is not from one moment with the other volumes of their pods. A database that \
+                 spans these volumes can be corrupt."
+            }
             Self::VolumeFromSnapshot => {
-                "These claims get new volumes from snapshots, without the writes since. A snapshot is crash-consistent \
-                 for one volume only: it is like a power failure, and two volumes are not from the same moment."
+                "These claims get new volumes from snapshots, without the writes since. A snapshot is crash-consistent: \
+                 it has what a power failure would have left."
+            }
+            Self::NewerSnapshotsSkipped => {
+                "These claims have newer snapshots, which are passed over because they are not from one moment. With \
+                 --allow-inconsistent-volumes, the claims get those."
+            }
+            Self::VolumeDeletionCanceled => {
+                "The deletion of these claims began just after that state, and their volumes still exist. They get these \
+                 volumes back, with all writes until the deletion."
+            }
+            Self::VolumeSwitched => {
+                "These claims switch back to the volumes that they had in that state, with the present contents of those \
+                 volumes. The writes to the volumes that they leave stay on those."
             }
             Self::VolumeReplaced => {
                 "These volumes are replaced, and get the policy Retain. Those that have not been handed over are kept and \
@@ -145,8 +170,8 @@ impl WarningReason {
                  in time, in a restore that includes volumes."
             }
             Self::VolumeLeftBehind => {
-                "These volumes are newer than the restored state. Their objects are removed, but their storage stays, \
-                 and a cloud volume is still billed."
+                "These volumes are newer than the restored state, so they lose their claims. They are kept as Released \
+                 with the policy Retain, and a cloud volume is billed until an admin deletes it."
             }
             Self::VolumeRetained => {
                 "These volumes and snapshots keep or get the policy Retain, because their earlier policy could delete \

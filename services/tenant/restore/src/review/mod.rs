@@ -3,13 +3,19 @@
 //! Each module handles one subject. It repairs the desired state where that cannot lose data, and adds a warning for
 //! each difference that the user would otherwise not expect. A preview is the same plan without its writes.
 
+mod claim_groups;
+mod claims;
 mod confinement;
 #[cfg(test)]
 mod confinement_tests;
 mod credentials;
+mod deleted_volumes;
 mod deletions;
+mod ledger;
+mod retention;
 mod safeguards;
 mod services;
+mod snapshot_sets;
 mod snapshots;
 #[cfg(test)]
 mod snapshots_tests;
@@ -26,7 +32,10 @@ use base_fair_cpu::pace;
 use jiff::Timestamp;
 use store_mvcc::{EntryMap, StoreKey, StoredEntry};
 
-pub use self::snapshots::{PlannedSnapshot, PlannedVolume, choose_earlier_snapshots, storage_bytes};
+pub use self::deleted_volumes::DeletedVolumeSearch;
+pub use self::ledger::storage_bytes;
+pub use self::snapshot_sets::{OtherPoint, PlannedSnapshot, PlannedVolume, SnapshotError};
+pub use self::snapshots::choose_earlier_snapshots;
 use crate::warnings::WarningSet;
 use crate::{RestoreOptions, RestorePlan, entries_of, entry_from, parse_document};
 
@@ -47,6 +56,8 @@ pub(crate) struct Review<'a> {
     pub(crate) past: &'a EntryMap,
     /// The whole cluster. For an undelete, only the entries to write.
     pub(crate) desired: EntryMap,
+    /// The result of a [`DeletedVolumeSearch`]. Only a restore with volumes reads it.
+    pub(crate) deleted_volumes: &'a BTreeSet<String>,
     pub(crate) warnings: WarningSet,
     pub(crate) options: RestoreOptions,
     pub(crate) now: Timestamp,
@@ -73,6 +84,7 @@ impl Review<'_> {
             lost_volumes: if replaces { 0 } else { self.warnings.lost_volumes() },
             warnings: self.warnings.into_warnings(replaces),
             volumes: new_volumes.planned,
+            refusal: new_volumes.refusal,
             ..plan
         }
     }

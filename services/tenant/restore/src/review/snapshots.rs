@@ -3,22 +3,24 @@
 //! The plan only rewrites the claim. It gets a new UID, is bound in advance to the name that its volume will have, and
 //! names its data in annotations. `cloud-controllers` then creates the volume, and never an empty one.
 //!
-//! The ledger is part of every state. A snapshot is therefore earlier than a state if that state's ledger has its ID,
-//! and no clock is involved.
+//! Not here: the choice of the snapshots (`snapshot_sets`).
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use api_machinery::Document;
-use base_fair_cpu::pace;
-use jiff::Timestamp;
+use api_machinery::json::text;
 use serde_json::Value;
 use store_mvcc::{EntryMap, StoreKey};
 use uuid::Uuid;
 
-use super::volumes::{BIND_COMPLETED, CLAIMS, CLOUD_DRIVER, LEDGER, RECLAIM_POLICY, RETAIN, VOLUMES};
+use super::ledger::{LedgerIndex, created_entries, handed_over_ids};
+use super::snapshot_sets::{PlannedVolume, SnapshotChooser, SnapshotError};
+use super::volumes::{
+    BIND_COMPLETED, CLAIMS, RECLAIM_POLICY, RETAIN, VOLUME_ID, VOLUMES, binding_of, claim_key_of, is_cloud,
+};
 use super::{Review, document_at, documents, str_at};
-use crate::warnings::WarningReason;
-use crate::{entries_of, rules};
+use crate::warnings::{WarningReason, WarningSet};
+use crate::{RestorePlan, entries_of, rules};
 
 /// The annotations that `cloud-controllers` reads.
 const FROM_SNAPSHOT: &str = "disk.roadstead.dev/from-snapshot";
@@ -29,112 +31,35 @@ const NONCE: &str = "disk.roadstead.dev/restore-nonce";
 pub(super) const SOURCE_ANNOTATIONS: [&str; 5] =
     [FROM_SNAPSHOT, COPY_OF, PREVIOUS_FS_TYPE, PREVIOUS_POLICY, NONCE];
 
-/// A claim that gets a new volume with the data of an earlier one.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PlannedVolume {
-    /// `namespace/name`
-    pub claim: String,
-    /// The ID of the earlier volume.
-    pub volume_id: String,
-    pub provider: String,
-    pub zone: String,
-    pub size_bytes: u64,
-    pub is_block: bool,
-    /// `None` if there is no suitable snapshot. The plan of a fork leaves the choice to [`choose_earlier_snapshots`].
-    pub snapshot: Option<PlannedSnapshot>,
+/// Gives the volumes of a fork's `plan` their snapshots for the `past` state, from those that the `source` still has, or
+/// sets the plan's refusal. `deleted_volumes` is the result of a [`DeletedVolumeSearch`](crate::DeletedVolumeSearch).
+pub fn choose_earlier_snapshots(
+    plan: &mut RestorePlan,
+    source: &EntryMap,
+    past: &EntryMap,
+    deleted_volumes: &BTreeSet<String>,
+    allows_inconsistent: bool,
+) {
+    // A fork's other claims are held back, unless the user has agreed to what they get.
+    let chooser = SnapshotChooser::new(source, past, allows_inconsistent);
+    let choice = chooser.choose_for_point(&mut plan.volumes, deleted_volumes, &HashSet::new());
+    let claims = choice.undeleted;
+    plan.refusal =
+        choice.refusal.or((!claims.is_empty()).then_some(SnapshotError::LastSnapshotPending { claims }));
+
+    let mut warnings = WarningSet::default();
+    plan.volumes.iter().for_each(|volume| report_choice(volume, &mut warnings));
+    plan.warnings.extend(warnings.into_warnings(false));
+    plan.warnings.sort_by_key(|warning| warning.reason);
 }
 
-/// A snapshot that is ready, and the time of its data.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PlannedSnapshot {
-    pub id: String,
-    pub taken_at: Timestamp,
-}
-
-/// Gives each of a fork's volumes the latest snapshot that the source had taken in its `past` state, and still has.
-pub fn choose_earlier_snapshots(volumes: &mut [PlannedVolume], source: &EntryMap, past: &EntryMap) {
-    let snapshots = SnapshotIndex::read(source, Some(past));
-    for volume in volumes {
-        volume.snapshot = snapshots.latest(&volume.claim, &volume.volume_id).and_then(|found| found.snapshot);
-    }
-}
-
-/// Returns the ledger's entries that have an ID and are not being deleted, with that ID.
-fn created_entries(entries: &EntryMap) -> impl Iterator<Item = (String, Value)> {
-    entries_of(entries, LEDGER).filter(|stored| stored.key.name.starts_with("entry/")).filter_map(|stored| {
-        pace();
-        let entry: Value = serde_json::from_slice(&stored.value.body).ok()?;
-        Some((entry["phase"]["created"]["id"].as_str()?.to_owned(), entry))
-    })
-}
-
-/// Returns the IDs of the volumes that the ledger's receipt lists as handed over.
-pub(super) fn handed_over_ids(entries: &EntryMap) -> HashSet<String> {
-    let lines = entries_of(entries, LEDGER).filter(|stored| stored.key.name.starts_with("gone/"));
-    let lines = lines.filter_map(|stored| serde_json::from_slice::<Value>(&stored.value.body).ok());
-    lines.filter(|line| line["kind"] == "handed-over-volume").map(|line| text(&line["id"])).collect()
-}
-
-/// Returns the total size of a cluster's volumes and snapshots, as its quota counts it.
-pub fn storage_bytes(entries: &EntryMap) -> u64 {
-    let size_of = |entry: Value| {
-        ["volume", "snapshot"].into_iter().find_map(|kind| entry["resource"][kind]["sizeBytes"].as_u64())
-    };
-    let counted = created_entries(entries)
-        .filter(|(_, entry)| entry["resource"]["snapshot"]["origin"]["reason"] != "beforeDeletion");
-    counted.filter_map(|(_, entry)| size_of(entry)).fold(0, u64::saturating_add)
-}
-
-fn text(value: &Value) -> String {
-    value.as_str().unwrap_or_default().to_owned()
-}
-
-/// The latest snapshot that is ready, by the name of its claim and the ID of its volume.
-pub(super) struct SnapshotIndex(HashMap<(String, String), PlannedVolume>);
-
-impl SnapshotIndex {
-    /// Reads the ledger of `current`. With a `past` state, it leaves out the snapshots that are newer.
-    pub(super) fn read(current: &EntryMap, past: Option<&EntryMap>) -> SnapshotIndex {
-        let earlier: Option<HashSet<String>> =
-            past.map(|past| created_entries(past).map(|(id, _)| id).collect());
-        // The workload of such a volume runs elsewhere now, so a second copy needs a request for earlier data.
-        let handed_over = if past.is_none() { handed_over_ids(current) } else { HashSet::new() };
-        let taken_at = |volume: &PlannedVolume| volume.snapshot.as_ref().map(|snapshot| snapshot.taken_at);
-
-        let mut latest: HashMap<(String, String), PlannedVolume> = HashMap::new();
-        for (id, entry) in created_entries(current) {
-            let snapshot = &entry["resource"]["snapshot"];
-            let origin = &snapshot["origin"];
-            // A snapshot for a fork is deleted within moments, so no user can rely on it.
-            let is_usable = origin["isReady"] == true
-                && origin["reason"] != "fork"
-                && !handed_over.contains(&text(&origin["volumeId"]));
-            if !is_usable || earlier.as_ref().is_some_and(|earlier| !earlier.contains(&id)) {
-                continue;
-            }
-
-            let volume = PlannedVolume {
-                claim: text(&origin["claim"]),
-                volume_id: text(&origin["volumeId"]),
-                provider: text(&entry["provider"]),
-                zone: text(&origin["zone"]),
-                size_bytes: snapshot["sizeBytes"].as_u64().unwrap_or_default(),
-                is_block: origin["isBlock"] == true,
-                snapshot: Some(PlannedSnapshot {
-                    id,
-                    taken_at: text(&entry["createdAt"]).parse().unwrap_or_default(),
-                }),
-            };
-            let key = (volume.claim.clone(), volume.volume_id.clone());
-            if latest.get(&key).is_none_or(|other| taken_at(other) < taken_at(&volume)) {
-                latest.insert(key, volume);
-            }
-        }
-        SnapshotIndex(latest)
-    }
-
-    pub(super) fn latest(&self, claim: &str, volume_id: &str) -> Option<PlannedVolume> {
-        self.0.get(&(claim.to_owned(), volume_id.to_owned())).cloned()
+fn report_choice(volume: &PlannedVolume, warnings: &mut WarningSet) {
+    let Some(snapshot) = &volume.snapshot else { return };
+    let key = StoreKey::new(CLAIMS, volume.claim.as_str());
+    if !snapshot.is_consistent {
+        warnings.add(WarningReason::SnapshotsInconsistent, &key);
+    } else if !snapshot.is_latest {
+        warnings.add(WarningReason::NewerSnapshotsSkipped, &key);
     }
 }
 
@@ -144,54 +69,118 @@ pub(super) struct NewVolumes {
     pub planned: Vec<PlannedVolume>,
     /// Each rewritten claim with the volumes that it had. One without the others could release a volume for deletion.
     pub inseparable: Vec<Vec<StoreKey>>,
+    pub refusal: Option<SnapshotError>,
+}
+
+/// The claims that were bound in the past state, by the fate of their volumes.
+#[derive(Default)]
+pub(super) struct ClaimFates {
+    /// The IDs of the cloud volumes that were deleted. Those that were handed over are left out: their workload runs
+    /// elsewhere, so a second copy needs a request for earlier data.
+    deleted: HashMap<String, String>,
+    /// The claims whose volumes still exist, or may exist.
+    available: HashSet<String>,
 }
 
 impl Review<'_> {
+    pub(super) fn claim_fates(&self, cloud_volumes: &LedgerIndex) -> ClaimFates {
+        let handed_over = handed_over_ids(self.current);
+        let mut fates = ClaimFates::default();
+        for (key, volume) in documents(entries_of(self.past, VOLUMES)) {
+            let claim = claim_key_of(&volume);
+            if document_at(self.past, &claim)
+                .is_none_or(|claim| str_at(&claim, "spec.volumeName") != volume.name())
+            {
+                continue;
+            }
+
+            let id = str_at(&volume, VOLUME_ID);
+            match self.loss_of(key, &volume, cloud_volumes) {
+                None | Some(WarningReason::VolumeStateUnknown) => {
+                    fates.available.insert(claim.name.to_string());
+                }
+                Some(WarningReason::VolumeDeleted) if !handed_over.contains(id) => {
+                    fates.deleted.insert(claim.name.to_string(), id.to_owned());
+                }
+                Some(_) => {}
+            }
+        }
+        fates
+    }
+
+    /// Returns the latest data of the deleted volumes, by claim. It is `None` if it needs the user's consent.
+    pub(super) fn snapshots_of_deleted_volumes(
+        &self,
+        fates: &ClaimFates,
+    ) -> HashMap<String, Option<PlannedVolume>> {
+        if fates.deleted.is_empty() {
+            return HashMap::new();
+        }
+
+        let chooser = SnapshotChooser::new(self.current, self.past, self.options.allow_inconsistent_volumes);
+        let chosen = chooser.choose_latest(&fates.deleted, &fates.available).into_iter();
+        chosen.map(|(claim, volume)| (claim, chooser.is_allowed(&volume).then_some(volume))).collect()
+    }
+
     /// Gives new volumes to all claims that had a cloud volume in the past state, and takes them out of `claims`.
     pub(super) fn replace_cloud_volumes(
         &mut self,
         claims: &mut BTreeMap<(String, String), StoreKey>,
+        fates: &ClaimFates,
+        cloud_volumes: &LedgerIndex,
         new_volumes: &mut NewVolumes,
     ) {
-        let snapshots = SnapshotIndex::read(self.current, Some(self.past));
-        let past_ledger: HashMap<String, Value> = created_entries(self.past).collect();
-        let existing_ids: HashSet<String> = created_entries(self.current).map(|(id, _)| id).collect();
+        let past_ledger: HashMap<String, Value> =
+            created_entries(self.past).map(|entry| (entry.id, entry.body)).collect();
+        let mut bindings = Vec::new();
+        let mut planned = Vec::new();
+        for (key, volume) in documents(entries_of(self.past, VOLUMES)).filter(|(_, volume)| is_cloud(volume))
+        {
+            let volume_id = str_at(&volume, VOLUME_ID);
+            let Some(entry) = past_ledger.get(volume_id) else { continue };
+            let Some(claim) = claims.remove(&binding_of(&volume)) else { continue };
 
-        let mut current_volumes: HashMap<String, Vec<StoreKey>> = HashMap::new();
-        for (key, volume) in documents(entries_of(self.current, VOLUMES)) {
-            let claim = format!(
-                "{}/{}",
-                str_at(&volume, "spec.claimRef.namespace"),
-                str_at(&volume, "spec.claimRef.name")
-            );
-            current_volumes.entry(claim).or_default().push(key.clone());
-        }
-
-        for (key, volume) in documents(entries_of(self.past, VOLUMES)) {
-            let volume_id = str_at(&volume, "spec.csi.volumeHandle");
-            let Some(entry) =
-                past_ledger.get(volume_id).filter(|_| str_at(&volume, "spec.csi.driver") == CLOUD_DRIVER)
-            else {
-                continue;
-            };
-            let binding = (key.name.to_string(), str_at(&volume, "spec.claimRef.uid").to_owned());
-            let Some(claim) = claims.remove(&binding) else { continue };
-
-            let planned = snapshots.latest(&claim.name, volume_id).unwrap_or_else(|| PlannedVolume {
+            planned.push(PlannedVolume {
                 claim: claim.name.to_string(),
                 volume_id: volume_id.to_owned(),
-                provider: text(&entry["provider"]),
-                zone: text(&entry["resource"]["volume"]["zone"]),
+                provider: text(&entry["provider"]).to_owned(),
+                zone: text(&entry["resource"]["volume"]["zone"]).to_owned(),
                 size_bytes: entry["resource"]["volume"]["sizeBytes"].as_u64().unwrap_or_default(),
                 is_block: str_at(&volume, "spec.volumeMode") == "Block",
                 snapshot: None,
             });
+            bindings.push((claim, key, volume));
+        }
+
+        // The snapshots of a fork are in its source's ledger.
+        let mut undeleted = Vec::new();
+        if !self.is_fork() {
+            let chooser =
+                SnapshotChooser::new(self.current, self.past, self.options.allow_inconsistent_volumes);
+            let choice = chooser.choose_for_point(&mut planned, self.deleted_volumes, &fates.available);
+            undeleted = choice.undeleted;
+            new_volumes.refusal = choice.refusal;
+        }
+
+        let mut current_volumes: HashMap<StoreKey, Vec<StoreKey>> = HashMap::new();
+        for (key, volume) in documents(entries_of(self.current, VOLUMES)) {
+            current_volumes.entry(claim_key_of(&volume)).or_default().push(key.clone());
+        }
+
+        for ((claim, key, volume), planned) in bindings.into_iter().zip(planned) {
+            // The past claim and its past volume are desired already.
+            if undeleted.contains(&planned.claim) {
+                self.warnings.add(WarningReason::VolumeDeletionCanceled, &claim);
+                continue;
+            }
+
+            let exists = cloud_volumes.sizes.contains_key(&planned.volume_id);
             self.fill_claim(&claim, &volume, planned, new_volumes);
 
             // A volume without an object would be billed unseen, so one that an earlier restore has removed comes back.
-            let mut replaced = current_volumes.remove(&*claim.name).unwrap_or_default();
-            if !existing_ids.contains(volume_id) {
-                self.keep_current(key);
+            let mut replaced = current_volumes.remove(&claim).unwrap_or_default();
+            if !exists {
+                self.abandon_volume(key);
             } else if !replaced.contains(key) {
                 replaced.push(key.clone());
             }
@@ -211,8 +200,9 @@ impl Review<'_> {
         let claims = documents(entries_of(&self.desired, CLAIMS)).filter(|(_, claim)| is_waiting(claim));
         for key in claims.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
             self.warnings.add(WarningReason::VolumeNotForked, &key);
+            self.set_lost(&key, !self.options.replace_lost_volumes);
             if self.options.replace_lost_volumes {
-                self.unbind(&key);
+                self.give_empty_volume(&key);
             }
         }
     }
@@ -224,11 +214,7 @@ impl Review<'_> {
         };
         volume.set(RECLAIM_POLICY, RETAIN);
         self.write(key, &volume);
-        self.warnings.add_with_detail(
-            WarningReason::VolumeReplaced,
-            key,
-            str_at(&volume, "spec.csi.volumeHandle"),
-        );
+        self.warnings.add_with_detail(WarningReason::VolumeReplaced, key, str_at(&volume, VOLUME_ID));
     }
 
     /// Turns a desired claim into a new one that gets the data of its `past` volume.
@@ -265,6 +251,7 @@ impl Review<'_> {
 
         self.write(key, &claim);
         self.warnings.add(WarningReason::VolumeFromSnapshot, key);
+        report_choice(&planned, &mut self.warnings);
         new_volumes.planned.push(planned);
     }
 
@@ -273,15 +260,8 @@ impl Review<'_> {
         // A resumed plan finds its claims rewritten already.
         let mut changed: HashSet<String> =
             new_volumes.planned.iter().map(|volume| volume.claim.clone()).collect();
-        for (key, claim) in documents(&self.written(CLAIMS)) {
-            let current =
-                document_at(self.current, key).filter(|current| current.annotation(BIND_COMPLETED).is_some());
-            if current.is_some_and(|current| {
-                str_at(&current, "spec.volumeName") != str_at(&claim, "spec.volumeName")
-            }) {
-                changed.insert(key.name.to_string());
-            }
-        }
+        let switched = self.written(CLAIMS).into_iter().filter(|claim| self.switches_volume(&claim.key));
+        changed.extend(switched.map(|claim| claim.key.name.to_string()));
         if changed.is_empty() {
             return;
         }

@@ -3,46 +3,36 @@
 //! The cloud ledger says exactly which cloud volumes exist. For other volumes there is only their reclaim policy, and a
 //! restore removes objects without applying it. Their loss is therefore probable, but not certain, and a claim is never
 //! unbound from such a volume while its object exists.
+//!
+//! Not here: the volumes that a plan must not delete or hide (`retention`).
 
 use std::collections::{BTreeMap, HashSet};
 
 use api_machinery::Document;
-use base_fair_cpu::pace;
-use serde_json::{Value, json};
-use store_mvcc::{EntryMap, StoreKey};
-use uuid::Uuid;
+use serde_json::Value;
+use store_mvcc::StoreKey;
 
-use super::snapshots::{NewVolumes, SOURCE_ANNOTATIONS, SnapshotIndex, handed_over_ids};
+use super::ledger::LedgerIndex;
+use super::snapshots::NewVolumes;
 use super::{PlanKind, Review, copy_field, document_at, documents, str_at};
 use crate::entries_of;
 use crate::warnings::WarningReason;
 
 pub(super) const CLAIMS: &str = "persistentvolumeclaims";
 pub(super) const VOLUMES: &str = "persistentvolumes";
-const SNAPSHOTS: &str = "snapshot.storage.k8s.io/volumesnapshots";
-const SNAPSHOT_CONTENTS: &str = "snapshot.storage.k8s.io/volumesnapshotcontents";
-/// The collection in which a cell stores the ledger of `cloud-controllers`.
-pub(super) const LEDGER: &str = "_cloud";
+pub(super) const SNAPSHOTS: &str = "snapshot.storage.k8s.io/volumesnapshots";
+pub(super) const SNAPSHOT_CONTENTS: &str = "snapshot.storage.k8s.io/volumesnapshotcontents";
 
 pub(super) const CLOUD_DRIVER: &str = "disk.roadstead.dev";
 /// Volume annotation: the node that holds the directory of a `local-path` volume.
 const NODE: &str = "roadstead.dev/node";
-/// Volume annotation: the ID of the cloud volume, once that has been handed over.
-const HANDED_OVER: &str = "disk.roadstead.dev/handed-over";
-const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
+pub(super) const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
 pub(super) const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
-/// The annotations that a claim gets while it is provisioned and bound.
-const BINDING_ANNOTATIONS: [&str; 6] = [
-    BIND_COMPLETED,
-    "pv.kubernetes.io/bound-by-controller",
-    "volume.kubernetes.io/selected-node",
-    "volume.kubernetes.io/storage-provisioner",
-    "volume.beta.kubernetes.io/storage-provisioner",
-    "volume.kubernetes.io/storage-resizer",
-];
 
+/// The path of the provider's ID in a PersistentVolume.
+pub(super) const VOLUME_ID: &str = "spec.csi.volumeHandle";
 pub(super) const RECLAIM_POLICY: &str = "spec.persistentVolumeReclaimPolicy";
-const DELETION_POLICY: &str = "spec.deletionPolicy";
+pub(super) const DELETION_POLICY: &str = "spec.deletionPolicy";
 pub(super) const RETAIN: &str = "Retain";
 
 const HOST_PATH_TYPE: &str = "spec.hostPath.type";
@@ -76,19 +66,19 @@ impl Review<'_> {
 
     pub(super) fn check_volumes(&mut self) -> NewVolumes {
         let cloud_volumes = LedgerIndex::read(self.current, "volume");
-        let snapshots = SnapshotIndex::read(self.current, None);
+        let fates = self.claim_fates(&cloud_volumes);
         let mut claims = self.bound_claims();
         let mut new_volumes = NewVolumes::default();
         if self.is_fork() {
             self.report_claims_without_data();
         }
         if self.options.with_volumes && !self.is_undelete() {
-            self.replace_cloud_volumes(&mut claims, &mut new_volumes);
+            self.replace_cloud_volumes(&mut claims, &fates, &cloud_volumes, &mut new_volumes);
         }
 
+        let mut snapshots = self.snapshots_of_deleted_volumes(&fates);
         for (key, volume) in documents(entries_of(self.past, VOLUMES)) {
-            let binding = (key.name.to_string(), str_at(&volume, "spec.claimRef.uid").to_owned());
-            let claim = claims.remove(&binding);
+            let claim = claims.remove(&binding_of(&volume));
             let is_recreated = self.desired.contains_key(key) && !self.current.contains_key(key);
             let is_restored_again = || {
                 self.desired.contains_key(key)
@@ -103,22 +93,23 @@ impl Review<'_> {
                     self.bind_again(key);
                     self.warnings.add(WarningReason::VolumeStateUnknown, &claim);
                 }
-                (Some(claim), Some(loss)) => {
-                    let snapshot = snapshots.latest(&claim.name, str_at(&volume, "spec.csi.volumeHandle"));
-                    match snapshot.filter(|_| loss == WarningReason::VolumeDeleted) {
-                        Some(_) if self.keep_recreated_claim(&claim) => {
-                            self.keep_current(key);
-                            self.warnings.add(WarningReason::SnapshotNotUsed, &claim);
-                        }
-                        Some(snapshot) => {
-                            self.fill_claim(&claim, &volume, snapshot, &mut new_volumes);
-                            self.keep_current(key);
-                        }
-                        None => self.handle_loss(&claim, key, loss),
+                (Some(claim), Some(loss)) => match snapshots.remove(&*claim.name) {
+                    Some(_) if self.keep_recreated_claim(&claim) => {
+                        self.keep_current(key);
+                        self.warnings.add(WarningReason::SnapshotNotUsed, &claim);
                     }
-                }
+                    Some(Some(planned)) => {
+                        self.fill_claim(&claim, &volume, planned, &mut new_volumes);
+                        self.abandon_volume(key);
+                    }
+                    Some(None) => self.handle_loss(&claim, key, WarningReason::VolumeNotFromOneMoment),
+                    None => self.handle_loss(&claim, key, loss),
+                },
                 (Some(claim), None) if self.is_fork() => {
                     self.warnings.add(WarningReason::VolumeShared, &claim)
+                }
+                (Some(claim), None) if self.switches_volume(&claim) => {
+                    self.warnings.add_with_detail(WarningReason::VolumeSwitched, &claim, &key.name);
                 }
                 (Some(claim), None) => {
                     self.bind_again(key);
@@ -148,61 +139,13 @@ impl Review<'_> {
         }
 
         if matches!(self.kind, PlanKind::Restore) {
-            self.report_removed_volumes();
+            self.keep_newer_volumes(&mut new_volumes);
             self.retain_volumes(&cloud_volumes);
             self.restart_pods_of_changed_claims(&new_volumes);
         }
+        self.keep_capacities(&cloud_volumes);
         self.keep_handovers();
         new_volumes
-    }
-
-    /// Marks the volumes that have been handed over since the past state. A handover cannot be undone, and an export
-    /// releases a volume to its target only if it has the mark.
-    fn keep_handovers(&mut self) {
-        let handed_over = handed_over_ids(self.current);
-        for (key, mut volume) in documents(&self.written(VOLUMES)) {
-            let id = str_at(&volume, "spec.csi.volumeHandle").to_owned();
-            // The receipt has a limited length, so it may have lost the line.
-            let is_marked = document_at(self.current, key)
-                .is_some_and(|current| current.annotation(HANDED_OVER) == Some(id.as_str()));
-            if str_at(&volume, "spec.csi.driver") == CLOUD_DRIVER && (is_marked || handed_over.contains(&id))
-            {
-                volume.object_mut("metadata.annotations").insert(HANDED_OVER.to_owned(), id.into());
-                volume.set(RECLAIM_POLICY, RETAIN);
-                self.write(key, &volume);
-            }
-        }
-    }
-
-    /// Keeps a restore from deleting data that a user has protected or rescued since. The past state may have a
-    /// weaker policy, and its claim may have been deleted already.
-    fn retain_volumes(&mut self, cloud_volumes: &LedgerIndex) {
-        for (key, volume) in documents(&self.written(VOLUMES)) {
-            let is_released = || is_about_to_be_released(&volume, &self.desired);
-            let is_endangered = match document_at(self.current, key) {
-                Some(current) if str_at(&current, RECLAIM_POLICY) == RETAIN => true,
-                Some(current) => is_released() && !is_about_to_be_released(&current, self.current),
-                None => cloud_volumes.ids.contains(str_at(&volume, "spec.csi.volumeHandle")) && is_released(),
-            };
-            if is_endangered {
-                self.retain(key, volume, RECLAIM_POLICY);
-            }
-        }
-
-        for (key, content) in documents(&self.written(SNAPSHOT_CONTENTS)) {
-            let current = document_at(self.current, key);
-            if current.is_some_and(|current| str_at(&current, DELETION_POLICY) == RETAIN) {
-                self.retain(key, content, DELETION_POLICY);
-            }
-        }
-    }
-
-    fn retain(&mut self, key: &StoreKey, mut object: Document, policy: &str) {
-        if str_at(&object, policy) != RETAIN {
-            object.set(policy, RETAIN);
-            self.write(key, &object);
-            self.warnings.add(WarningReason::VolumeRetained, key);
-        }
     }
 
     /// Returns the keys of each written volume and of the claim that is bound to it. A claim without its volume becomes
@@ -210,16 +153,13 @@ impl Review<'_> {
     pub(super) fn bindings(&self) -> Vec<Vec<StoreKey>> {
         let mut claims = self.bound_claims();
         documents(&self.written(VOLUMES))
-            .filter_map(|(key, volume)| {
-                let binding = (key.name.to_string(), str_at(&volume, "spec.claimRef.uid").to_owned());
-                Some(vec![claims.remove(&binding)?, key.clone()])
-            })
+            .filter_map(|(key, volume)| Some(vec![claims.remove(&binding_of(&volume))?, key.clone()]))
             .collect()
     }
 
     /// Returns the keys of the desired claims that are bound, by the name of their volume and their own UID. The
     /// claim of an ephemeral volume is left out, because it is replaced with its pod.
-    fn bound_claims(&self) -> BTreeMap<(String, String), StoreKey> {
+    pub(super) fn bound_claims(&self) -> BTreeMap<(String, String), StoreKey> {
         let is_bound = |claim: &Document| {
             claim.annotation(BIND_COMPLETED).is_some()
                 && !claim.is_deleting()
@@ -234,21 +174,23 @@ impl Review<'_> {
     }
 
     /// Returns the reason why the data of the `past` volume may not be available, or `None` if it is.
-    fn loss_of(&self, key: &StoreKey, past: &Document, cloud_volumes: &LedgerIndex) -> Option<WarningReason> {
-        let is_cloud = str_at(past, "spec.csi.driver") == CLOUD_DRIVER;
+    pub(super) fn loss_of(
+        &self,
+        key: &StoreKey,
+        past: &Document,
+        cloud_volumes: &LedgerIndex,
+    ) -> Option<WarningReason> {
         let node = past.annotation(NODE);
         if self.is_fork() {
-            return (is_cloud || node.is_some()).then_some(WarningReason::VolumeNotForked);
+            return (is_cloud(past) || node.is_some()).then_some(WarningReason::VolumeNotForked);
         }
 
         let current = document_at(self.current, key);
         if self.is_undelete() && current.as_ref().is_some_and(|current| has_other_claim(current, past)) {
             return Some(WarningReason::VolumeTaken);
         }
-        if is_cloud {
-            return match cloud_volumes
-                .exists(str_at(past, "spec.csi.volumeHandle"), str_at(past, "spec.claimRef.uid"))
-            {
+        if is_cloud(past) {
+            return match cloud_volumes.exists(str_at(past, VOLUME_ID), str_at(past, "spec.claimRef.uid")) {
                 Some(true) => None,
                 Some(false) => Some(WarningReason::VolumeDeleted),
                 None => Some(WarningReason::VolumeStateUnknown),
@@ -284,6 +226,7 @@ impl Review<'_> {
         }
 
         self.warnings.add(loss, claim);
+        self.set_lost(claim, !may_replace);
         if !is_certain {
             self.bind_again(volume);
         }
@@ -294,9 +237,9 @@ impl Review<'_> {
                 self.set_directory_type(volume, REQUIRES_DIRECTORY);
             }
         } else if is_certain || !self.set_directory_type(volume, CREATES_DIRECTORY) {
-            self.unbind(claim);
+            self.give_empty_volume(claim);
             if !is_taken {
-                self.keep_current(volume);
+                self.abandon_volume(volume);
             }
         }
     }
@@ -349,30 +292,6 @@ impl Review<'_> {
         true
     }
 
-    /// Turns a desired claim into a new one. It gets a new UID, from which provisioners derive the volume's name.
-    pub(super) fn unbind(&mut self, key: &StoreKey) {
-        let Some(mut claim) = document_at(&self.desired, key) else { return };
-        claim.set("metadata.uid", Uuid::new_v4().to_string());
-        claim.object_mut("metadata.annotations").retain(|name, _| {
-            !BINDING_ANNOTATIONS.iter().chain(&SOURCE_ANNOTATIONS).any(|known| known == name)
-        });
-        // The source of its first contents may be gone too, and the claim would wait for it forever.
-        for path in ["spec.volumeName", "spec.dataSource", "spec.dataSourceRef"] {
-            claim.remove(path);
-        }
-        claim.set("status", json!({"phase": "Pending"}));
-        self.write(key, &claim);
-    }
-
-    fn report_removed_volumes(&mut self) {
-        let removed =
-            entries_of(self.current, VOLUMES).filter(|entry| !self.desired.contains_key(&entry.key));
-        for (key, volume) in documents(removed) {
-            let detail = str_at(&volume, "spec.csi.volumeHandle");
-            self.warnings.add_with_detail(WarningReason::VolumeLeftBehind, key, detail);
-        }
-    }
-
     /// Reports the VolumeSnapshots that come back without their data. An undelete also restores the contents of the
     /// others, which are not in a namespace.
     pub(super) fn check_snapshots(&mut self) {
@@ -408,45 +327,19 @@ impl Review<'_> {
     }
 }
 
-/// The cloud resources of one kind that the ledger has, except those that are being deleted.
-#[derive(Default)]
-struct LedgerIndex {
-    ids: HashSet<String>,
-    /// The tokens of the entries that have no ID yet. Their resources may exist.
-    intents: HashSet<String>,
-    has_unreadable_entry: bool,
+pub(super) fn is_cloud(volume: &Document) -> bool {
+    str_at(volume, "spec.csi.driver") == CLOUD_DRIVER
 }
 
-impl LedgerIndex {
-    fn read(current: &EntryMap, kind: &str) -> LedgerIndex {
-        let mut index = LedgerIndex::default();
-        for stored in entries_of(current, LEDGER) {
-            pace();
-            let Some(token) = stored.key.name.strip_prefix("entry/") else { continue };
-            let entry: Value = serde_json::from_slice(&stored.value.body).unwrap_or_default();
-            let phase = &entry["phase"];
-            if !entry["resource"].is_object() {
-                index.has_unreadable_entry = true;
-            } else if entry["resource"].get(kind).is_none() || phase.get("deleting").is_some() {
-                continue;
-            } else if let Some(id) = phase["created"]["id"].as_str() {
-                index.ids.insert(id.to_owned());
-            } else if phase == "intended" {
-                index.intents.insert(token.to_owned());
-            } else {
-                index.has_unreadable_entry = true;
-            }
-        }
-        index
-    }
+/// Returns a volume's key in [`Review::bound_claims`].
+pub(super) fn binding_of(volume: &Document) -> (String, String) {
+    (volume.name().to_owned(), str_at(volume, "spec.claimRef.uid").to_owned())
+}
 
-    /// Returns `None` if it is unknown. `token` is the UID of the claim, or of the VolumeSnapshotContent.
-    fn exists(&self, id: &str, token: &str) -> Option<bool> {
-        if self.ids.contains(id) {
-            return Some(true);
-        }
-        (!self.has_unreadable_entry && !self.intents.contains(token)).then_some(false)
-    }
+/// Returns the key of the claim that a volume refers to.
+pub(super) fn claim_key_of(volume: &Document) -> StoreKey {
+    let namespace = str_at(volume, "spec.claimRef.namespace");
+    StoreKey::new(CLAIMS, format!("{namespace}/{}", str_at(volume, "spec.claimRef.name")))
 }
 
 /// Returns true if an earlier plan has found the loss of a directory, and the user has not agreed to an empty one since.
@@ -459,21 +352,9 @@ fn is_directory(volume: &Document) -> bool {
 }
 
 /// Returns true if a provisioner deletes the volume's data when its claim is deleted.
-fn is_deleted_with_claim(volume: &Document) -> bool {
+pub(super) fn is_deleted_with_claim(volume: &Document) -> bool {
     str_at(volume, RECLAIM_POLICY) == "Delete"
         && (volume.get("spec.csi").is_some() || volume.annotation(PROVISIONED_BY).is_some())
-}
-
-/// Returns true if the claim to which `volume` is bound is missing from `entries`, or is being deleted there.
-fn is_about_to_be_released(volume: &Document, entries: &EntryMap) -> bool {
-    let Some(uid) = volume.get_str("spec.claimRef.uid") else { return false };
-    let namespace = str_at(volume, "spec.claimRef.namespace");
-    let name = str_at(volume, "spec.claimRef.name");
-
-    let claim = document_at(entries, &StoreKey::new(CLAIMS, format!("{namespace}/{name}")));
-    let namespace = document_at(entries, &StoreKey::new("namespaces", namespace));
-    claim.is_none_or(|claim| claim.uid() != uid || claim.is_deleting())
-        || namespace.is_some_and(|namespace| namespace.is_deleting())
 }
 
 /// Returns true if the `current` volume is bound to, or reserved for, another claim than the `past` one.

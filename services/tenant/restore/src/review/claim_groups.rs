@@ -1,0 +1,131 @@
+//! Finds the claims whose data must be from one moment, because one pod writes to them.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+
+use api_machinery::Document;
+use api_machinery::json::text;
+use base_fair_cpu::pace;
+use store_mvcc::EntryMap;
+
+use super::documents;
+use super::volumes::CLAIMS;
+use crate::entries_of;
+
+/// The collections of the workloads that have a pod template.
+const WORKLOADS: [&str; 7] = [
+    "cronjobs",
+    "daemonsets",
+    "deployments",
+    "jobs",
+    "replicasets",
+    "replicationcontrollers",
+    "statefulsets",
+];
+
+/// Divides the claims of `state` into groups, and returns them as `namespace/name`.
+///
+/// A group has the claims of one pod, joined transitively. The claims without a pod are grouped by the template or the
+/// StatefulSet ordinal that would use them. A claim that many nodes can mount is alone: its users do not expect it to
+/// agree with their other volumes.
+pub(super) fn claim_groups(state: &EntryMap) -> Vec<Vec<String>> {
+    let claims: Vec<(&str, bool)> =
+        documents(entries_of(state, CLAIMS)).map(|(key, claim)| (&*key.name, is_shared(&claim))).collect();
+    let mut positions: HashMap<&str, usize> = HashMap::new();
+    for (position, (name, _)) in claims.iter().enumerate().filter(|(_, (_, is_shared))| !is_shared) {
+        positions.insert(*name, position);
+    }
+    let mut groups = DisjointSets((0..claims.len()).collect());
+
+    let mut mounted = HashSet::new();
+    for (_, pod) in documents(entries_of(state, "pods")).filter(|(_, pod)| !api_copy::has_finished(pod)) {
+        let members = written_claims(&pod, &positions);
+        groups.join(&members);
+        mounted.extend(members);
+    }
+    positions.retain(|_, position| !mounted.contains(&*position));
+
+    // The claims of StatefulSets are named TEMPLATE-SET-ORDINAL.
+    let mut by_prefix: HashMap<&str, Vec<(&str, usize)>> = HashMap::new();
+    for (&name, &position) in &positions {
+        pace();
+        if let Some((prefix, ordinal)) =
+            name.rsplit_once('-').filter(|(_, ordinal)| ordinal.parse::<u32>().is_ok())
+        {
+            by_prefix.entry(prefix).or_default().push((ordinal, position));
+        }
+    }
+
+    for (_, workload) in documents(WORKLOADS.into_iter().flat_map(|collection| entries_of(state, collection)))
+    {
+        // An earlier revision of a Deployment may name other claims.
+        let is_revision = workload.owners().iter().any(|owner| owner.kind == "Deployment");
+        if is_revision || api_copy::has_finished(&workload) {
+            continue;
+        }
+
+        let common = written_claims(&workload, &positions);
+        groups.join(&common);
+
+        let mut by_ordinal: HashMap<&str, Vec<usize>> = HashMap::new();
+        for template in workload.get_array("spec.volumeClaimTemplates") {
+            let prefix = format!(
+                "{}/{}-{}",
+                workload.namespace(),
+                text(&template["metadata"]["name"]),
+                workload.name()
+            );
+            for (ordinal, position) in by_prefix.remove(prefix.as_str()).unwrap_or_default() {
+                by_ordinal.entry(ordinal).or_default().push(position);
+            }
+        }
+        for mut members in by_ordinal.into_values() {
+            members.extend(common.first());
+            groups.join(&members);
+        }
+    }
+
+    let mut by_root: BTreeMap<usize, Vec<String>> = BTreeMap::new();
+    for (position, (name, _)) in claims.into_iter().enumerate() {
+        pace();
+        by_root.entry(groups.root(position)).or_default().push(name.to_owned());
+    }
+    by_root.into_values().collect()
+}
+
+fn is_shared(claim: &Document) -> bool {
+    claim.get_array("spec.accessModes").iter().any(|mode| mode == "ReadWriteMany" || mode == "ReadOnlyMany")
+}
+
+/// Returns the positions of the claims to which a pod, or the pods of a workload, can write.
+fn written_claims(workload: &Document, positions: &HashMap<&str, usize>) -> Vec<usize> {
+    let volumes =
+        api_copy::pod_spec(workload).and_then(|spec| spec["volumes"].as_array()).into_iter().flatten();
+    let sources =
+        volumes.map(|volume| &volume["persistentVolumeClaim"]).filter(|source| source["readOnly"] != true);
+    let names = sources.filter_map(|source| source["claimName"].as_str());
+    names
+        .filter_map(|name| positions.get(format!("{}/{name}", workload.namespace()).as_str()).copied())
+        .collect()
+}
+
+/// A union-find structure. It has the parent of each position.
+struct DisjointSets(Vec<usize>);
+
+impl DisjointSets {
+    fn root(&mut self, mut position: usize) -> usize {
+        while self.0[position] != position {
+            self.0[position] = self.0[self.0[position]];
+            position = self.0[position];
+        }
+        position
+    }
+
+    /// The lowest position becomes the root, so the result does not depend on the order of the calls.
+    fn join(&mut self, members: &[usize]) {
+        for (left, right) in members.iter().zip(members.iter().skip(1)) {
+            let left = self.root(*left);
+            let right = self.root(*right);
+            self.0[left.max(right)] = left.min(right);
+        }
+    }
+}
