@@ -2,6 +2,7 @@
 
 mod automatic;
 mod handover;
+mod sets;
 
 use api_machinery::Gvr;
 use cloud_interface::fake::ProviderCall;

@@ -1,0 +1,277 @@
+//! Tests sets of snapshots. The tests play the scheduler, the attach controller and the node.
+
+use std::time::Duration;
+
+use api_helpers::write_pause::{
+    PauseRequest, PauseState, PauseStatus, REQUEST_ANNOTATION, STATUS_ANNOTATION,
+};
+use cloud_controllers::SetConsistency::{self, OneMoment, Separate};
+use cloud_controllers::{LedgerEntry, recorded_sets};
+use cloud_interface::{ResourceKind, ResourceState, VolumeCopy};
+use tenant_client::fake::FakeApi;
+
+use super::*;
+use crate::PODS;
+
+const NAMESPACES: Gvr = Gvr::core("namespaces");
+
+/// The longest interval, so that a test sees a single period.
+const YEAR_SECONDS: u32 = 31_622_400;
+
+/// Returns a cluster with the bound claims `data` and `db-wal`.
+async fn with_claims() -> TestCluster {
+    let cluster = with_machine().await;
+    bound_claim(&cluster, "data").await;
+    bound_claim(&cluster, "db-wal").await;
+    run_for(&cluster, 5).await;
+    cluster
+}
+
+fn node_name(cluster: &TestCluster) -> String {
+    cluster.cloud.machines().remove(0).name
+}
+
+/// Attaches both volumes, and starts a pod for which the second one is ephemeral.
+async fn start_pod(cluster: &TestCluster) {
+    let node = node_name(cluster);
+    let volumes = json!([
+        {"name": "data", "persistentVolumeClaim": {"claimName": "data"}},
+        {"name": "wal", "ephemeral": {}},
+    ]);
+    let spec = json!({"nodeName": node, "volumes": volumes});
+    let metadata = json!({"name": "db", "namespace": "default"});
+    cluster.api.put(&PODS, json!({"metadata": metadata, "spec": spec, "status": {"phase": "Running"}}));
+
+    for volume in cluster.api.all(&VOLUMES) {
+        let name = &volume["metadata"]["name"];
+        let spec = json!({"attacher": DRIVER, "nodeName": node, "source": {"persistentVolumeName": name}});
+        cluster.api.put(&ATTACHMENTS, json!({"metadata": {"name": name}, "spec": spec}));
+    }
+    run_for(cluster, 5).await;
+}
+
+/// Confirms each pause, and responds to its end with `at_end`.
+async fn play_node(api: FakeApi, name: String, at_end: PauseState) {
+    loop {
+        let mut node = api.read(&NODES, "", &name).unwrap();
+        let annotations = &mut node["metadata"]["annotations"];
+        let request = annotations[REQUEST_ANNOTATION].as_str().unwrap_or("{}");
+        let request: PauseRequest = serde_json::from_str(request).unwrap();
+        let state = if request.end { at_end.clone() } else { PauseState::Paused };
+        let status = PauseStatus { token: "t".to_owned(), request: request.id, state };
+        let status = Value::from(serde_json::to_string(&status).unwrap());
+        if annotations[STATUS_ANNOTATION] != status {
+            annotations[STATUS_ANNOTATION] = status;
+            api.put(&NODES, node);
+        }
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+}
+
+fn run_agent(cluster: &TestCluster, at_end: PauseState) {
+    tokio::spawn(play_node(cluster.api.clone(), node_name(cluster), at_end));
+}
+
+fn schedule(cluster: &TestCluster, interval_seconds: u32) {
+    cluster.desired.send_modify(|desired| desired.volume_snapshots.interval_seconds = Some(interval_seconds));
+}
+
+fn ids_of(cluster: &TestCluster, kind: ResourceKind) -> Vec<String> {
+    cluster.cloud.resources().into_iter().filter(|item| item.kind == kind).map(|item| item.id).collect()
+}
+
+fn snapshots(cluster: &TestCluster) -> Vec<String> {
+    ids_of(cluster, ResourceKind::Snapshot)
+}
+
+/// Checks that the ledger and the provider have exactly one usable set of both volumes, without any of `earlier`.
+#[track_caller]
+fn expect_set(cluster: &TestCluster, expected: SetConsistency, earlier: &[String]) {
+    let entries: Vec<LedgerEntry> = cluster.ledger.entries.lock().values().cloned().collect();
+    let sets = recorded_sets(&entries);
+    let actual: Vec<_> =
+        sets.iter().map(|set| (set.members.len(), set.is_usable(), set.consistency())).collect();
+    assert_eq!(actual, [(2, true, Some(expected))], "{sets:#?}");
+
+    let mut ids: Vec<&str> = sets[0].members.iter().filter_map(|member| member.id()).collect();
+    ids.sort_unstable();
+    assert_eq!(snapshots(cluster), ids);
+    assert!(earlier.iter().all(|id| !ids.contains(&id.as_str())), "{earlier:?} {ids:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_schedule_uses_the_best_method_and_names_the_cause_of_a_separate_set() {
+    let completed = || Some(PauseState::Completed);
+    let interrupted = Some(PauseState::Failed("evicted".to_owned()));
+    for (has_pod, has_sets, may_pause, agent, expected_cause) in [
+        (false, false, false, None, None),
+        (true, true, false, None, None),
+        (true, false, true, completed(), None),
+        (true, false, false, completed(), Some("set volume_snapshots.pause_writes to true")),
+        (true, false, true, None, Some("stock kubelet")),
+        (true, false, true, interrupted, Some("was interrupted")),
+    ] {
+        let mut cluster = with_claims().await;
+        cluster.cloud.offer_snapshot_sets(has_sets);
+        // A leader caches the provider's capabilities.
+        cluster.fail_over().await;
+        if let Some(at_end) = agent {
+            run_agent(&cluster, at_end);
+        }
+        if has_pod {
+            start_pod(&cluster).await;
+        }
+        cluster.desired.send_modify(|desired| desired.volume_snapshots.pause_writes = Some(may_pause));
+        schedule(&cluster, YEAR_SECONDS);
+        run_for(&cluster, 60).await;
+
+        expect_set(&cluster, if expected_cause.is_some() { Separate } else { OneMoment }, &[]);
+        let reported = cluster.control.separate_snapshot_sets().unwrap();
+        assert_eq!(reported.len(), usize::from(expected_cause.is_some()), "{reported:?}");
+        assert!(reported.iter().all(|(_, cause)| cause.contains(expected_cause.unwrap())), "{reported:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_report_of_a_separate_set_survives_a_failover_and_ends_with_the_next_good_set() {
+    let mut cluster = with_claims().await;
+    start_pod(&cluster).await;
+    for _ in 0..4 {
+        cluster
+            .cloud
+            .fail(ProviderCall::EnsureSnapshotSet, CloudError::Unsupported("no permission".to_owned()));
+    }
+    schedule(&cluster, YEAR_SECONDS);
+    run_for(&cluster, 60).await;
+    cluster.fail_over().await;
+    run_for(&cluster, 5).await;
+    let reported = cluster.control.separate_snapshot_sets().unwrap();
+    assert!(reported.len() == 1 && reported[0].1.contains("no permission"), "{reported:?}");
+
+    schedule(&cluster, 300);
+    run_for(&cluster, 400).await;
+    assert_eq!(cluster.control.separate_snapshot_sets(), Some(Vec::new()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_leader_retakes_a_pending_set_whole() {
+    for (call, is_after) in [
+        (ProviderCall::EnsureSnapshotSet, false),
+        (ProviderCall::EnsureSnapshotSet, true),
+        (ProviderCall::EnsureResource, false),
+        (ProviderCall::EnsureResource, true),
+    ] {
+        let mut cluster = with_claims().await;
+        cluster.cloud.offer_snapshot_sets(call == ProviderCall::EnsureSnapshotSet);
+        run_agent(&cluster, PauseState::Completed);
+        start_pod(&cluster).await;
+
+        let held = cluster.cloud.hold(call, is_after);
+        schedule(&cluster, YEAR_SECONDS);
+        held.reached().await;
+        cluster.kill().await;
+        let entries = cluster.ledger.entries.lock().clone();
+        assert_eq!(entries.values().filter_map(LedgerEntry::snapshot_set).count(), 2, "{call:?}");
+
+        let earlier = snapshots(&cluster);
+        cluster.start_leader();
+        run_for(&cluster, 120).await;
+        expect_set(&cluster, OneMoment, &earlier);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_set_waits_for_a_quota_that_fits_all_survives_a_lost_response_and_is_deleted_whole() {
+    let cluster = with_claims().await;
+    start_pod(&cluster).await;
+    cluster.desired.send_modify(|desired| desired.volume_quota_gib = Some(3));
+    schedule(&cluster, YEAR_SECONDS);
+    run_for(&cluster, 60).await;
+    assert_eq!(snapshots(&cluster), [""; 0]);
+    assert_eq!(failure_reason(&cluster, "db-wal"), "QuotaExceeded");
+
+    cluster.cloud.lose_response(ProviderCall::EnsureSnapshotSet);
+    cluster.desired.send_modify(|desired| desired.volume_quota_gib = Some(4));
+    run_for(&cluster, 60).await;
+    expect_set(&cluster, OneMoment, &[]);
+    assert_eq!(failure_reason(&cluster, "db-wal"), Value::Null);
+
+    cluster.desired.send_modify(|desired| desired.volume_snapshots.interval_seconds = None);
+    assert!(cluster.control.delete_snapshot(&snapshots(&cluster)[1]).await.unwrap());
+    run_for(&cluster, 10).await;
+    assert_eq!(snapshots(&cluster), [""; 0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_failed_member_makes_the_source_of_a_fork_retake_its_set() {
+    let cluster = with_claims().await;
+    start_pod(&cluster).await;
+    let mut copies = Vec::new();
+    for (index, volume_id) in ids_of(&cluster, ResourceKind::Volume).into_iter().enumerate() {
+        copies.push(VolumeCopy {
+            source: cluster.id,
+            claim: ["default/data", "default/db-wal"][index].to_owned(),
+            volume_id,
+            provider: "fake".to_owned(),
+            zone: String::new(),
+            size_bytes: 1 << 30,
+            is_block: false,
+            snapshot_token: Some(format!("fork-{index}")),
+            snapshot_id: None,
+            problem: None,
+            allow_inconsistent: false,
+        });
+    }
+    cluster.cloud.snapshot_slowly(true);
+    cluster.desired.send_modify(|desired| desired.volume_copies.outgoing = copies);
+    run_for(&cluster, 5).await;
+
+    let earlier = snapshots(&cluster);
+    cluster.cloud.set_resource_state(&earlier[0], ResourceState::Ready);
+    cluster.cloud.set_resource_state(&earlier[1], ResourceState::Failed);
+    cluster.cloud.snapshot_slowly(false);
+    run_for(&cluster, 60).await;
+    expect_set(&cluster, OneMoment, &earlier);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pod_that_starts_before_the_data_is_fixed_causes_a_new_set() {
+    let mut cluster = with_claims().await;
+    cluster.cloud.fix_snapshots_at_start(false);
+    cluster.cloud.snapshot_slowly(true);
+    cluster.fail_over().await;
+    schedule(&cluster, YEAR_SECONDS);
+    run_for(&cluster, 5).await;
+    let earlier = snapshots(&cluster);
+    assert_eq!(earlier.len(), 2);
+
+    cluster.cloud.snapshot_slowly(false);
+    start_pod(&cluster).await;
+    earlier.iter().for_each(|id| cluster.cloud.set_resource_state(id, ResourceState::Ready));
+    run_for(&cluster, 60).await;
+    expect_set(&cluster, OneMoment, &earlier);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_last_snapshot_has_the_uid_of_its_namespace_and_not_that_of_a_later_one() {
+    let mut cluster = with_machine().await;
+    let namespace = || json!({"metadata": {"name": "default"}});
+    let expected = cluster.api.put(&NAMESPACES, namespace()).header.uid.to_string();
+    cluster.desired.send_modify(|desired| desired.volume_snapshots.before_deletion = true);
+    let volume = bound_claim(&cluster, "data").await;
+    run_for(&cluster, 5).await;
+
+    cluster.kill().await;
+    cluster.api.remove(&CLAIMS, "default", "data");
+    cluster.api.remove(&NAMESPACES, "", "default");
+    cluster.api.put(&NAMESPACES, namespace());
+    cluster.api.put(&CLAIMS, json!({"metadata": {"name": "data", "namespace": "default"}}));
+    edit(&cluster, &VOLUMES, &volume, |object| object["status"]["phase"] = json!("Released"));
+    cluster.start_leader();
+    run_for(&cluster, 30).await;
+
+    let entries = cluster.ledger.entries.lock();
+    let origins = entries.values().filter_map(LedgerEntry::snapshot_origin);
+    let actual: Vec<&str> = origins.map(|origin| origin.namespace_uid.as_str()).collect();
+    assert_eq!(actual, [expected.as_str()]);
+}
