@@ -1,6 +1,7 @@
 //! Plans a restore, an undelete or a fork without writing it. Any replica can do so, while the controllers run.
 
 mod lists;
+mod pools;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,11 +12,13 @@ use base_ids::ClusterId;
 use fleet_model::backup::{
     PreviewAction, PreviewVolume, RestorePreview, RestorePreviewQuery, RestoreTarget, RestoreWarning,
 };
+use fleet_model::fork_pools::PoolRequest;
 use store_backup::{RestorePoint, RestoredState};
 use store_mvcc::{KeySpace, KeySpaceLimits, Revision};
 use tenant_restore::{PlanWarning, PlannedVolume, RestorePlan};
 
 use self::lists::{ChangeList, list_blocked, list_changes};
+use self::pools::ForkPools;
 use crate::jobs::{Job, JobKind};
 use crate::restore::{self, RestoreKind};
 use crate::{BackupService, OpenCluster, RestoreError, deleted_volumes};
@@ -47,8 +50,7 @@ pub(crate) async fn preview(
         source_space = Some(source.group().space().clone());
     }
 
-    let gets_nodes =
-        matches!(&query.action, PreviewAction::Fork { machines, .. } if machines.nodes > Some(0));
+    let mut pool_request = PoolRequest::default();
     let point_of_data = match &query.action {
         PreviewAction::Restore { point, .. } | PreviewAction::Fork { point, .. } if choices.with_volumes => {
             Some(to_restore_point(*point))
@@ -73,7 +75,8 @@ pub(crate) async fn preview(
             let kind = RestoreKind::Undelete { collection: root.collection, name: root.name };
             (kind, hosted.group().space().clone(), past_state)
         }
-        PreviewAction::Fork { point, may_raise_quota, .. } => {
+        PreviewAction::Fork { point, may_raise_quota, machines } => {
+            pool_request = machines;
             let past_state = backups.read(&job, id, hosted, to_restore_point(point)).await?;
             let empty = Arc::new(KeySpace::new(KeySpaceLimits::DEFAULT));
             (RestoreKind::Fork { source: id, may_raise_quota }, empty, past_state)
@@ -97,9 +100,6 @@ pub(crate) async fn preview(
         let current = base_fair_cpu::without_permit(|| space.entries());
         plan.check_pod_security(&current, admission.as_deref());
         let mut inventory = plan.inventory(&current, &past_state.entries, confines_pods);
-        if gets_nodes {
-            inventory.has_nodes();
-        }
 
         let volumes = match source_space {
             Some(source) if takes_snapshots => {
@@ -121,9 +121,14 @@ pub(crate) async fn preview(
             None => Ok(()),
         };
 
-        let preview = volumes
-            .and(check_quota(&kind, &space, &plan))
-            .map(|()| describe(&kind, plan, inventory, &past_state));
+        let preview = volumes.and(check_quota(&kind, &space, &plan)).map(|()| {
+            let pools = ForkPools::plan(&pool_request, &plan, &past_state.entries, &mut inventory);
+            let mut preview = describe(&kind, plan, inventory, &past_state);
+            if let Some(pools) = pools {
+                pools.add_to(&mut preview);
+            }
+            preview
+        });
         base_fair_cpu::without_permit(|| drop(past_state));
         preview
     };

@@ -64,15 +64,17 @@ impl ManagerClient {
         query.extend(namespace.iter().map(|namespace| format!("&namespace={}", encode_segment(namespace))));
         self.preview(&cluster_path(org, cluster), "undelete", &query, request.choices()).await
     }
-    /// Shows what a fork of `source` at `point` would lack, and what would run a second time in it.
+    /// Shows what a fork of `source` at `point` would get. `nodes` is as in [`CreateFork`].
     pub async fn preview_fork(
         &self,
         org: &Slug,
         source: impl Into<ClusterRef>,
         point: RequestedPoint,
         choices: RestoreChoices,
+        nodes: Option<u32>,
     ) -> Result<RestorePreview> {
-        let query = format!("point={}", encode_segment(&point.to_string()));
+        let mut query = format!("point={}", encode_segment(&point.to_string()));
+        query.extend(nodes.map(|nodes| format!("&nodes={nodes}")));
         self.preview(&cluster_path(org, source), "fork", &query, choices).await
     }
     async fn preview(

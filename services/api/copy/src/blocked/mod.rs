@@ -213,6 +213,13 @@ impl Inventory {
                 by_owner.entry(self.top_owner(name)).or_default().extend(own_causes);
             }
         }
+
+        // The planner of a fork's pools also knows the pods that operators will create.
+        for (name, cause) in &self.other_causes {
+            if cause.reason == BlockReason::NoPool && !self.workloads.contains_key(name) {
+                by_owner.entry(name).or_default().insert(cause.clone());
+            }
+        }
         by_owner.into_iter().map(|(name, causes)| to_blocked(name, &causes)).collect()
     }
 

@@ -76,7 +76,7 @@ pub struct ForkArgs {
     /// Give the fork its own copy of each cloud volume, from a new snapshot, or with --at from the latest earlier one
     #[arg(long)]
     pub with_volumes: bool,
-    /// Create a node pool with this many machines, like the source's first one
+    /// Create the node pools that the fork's pods need, like the source's, with at least this many machines in all
     #[arg(long, value_name = "COUNT")]
     pub nodes: Option<u32>,
     /// Time to live: delete the fork this long after its creation, such as 8h or 7d

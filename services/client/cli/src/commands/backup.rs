@@ -1,10 +1,11 @@
 //! `roadstead cluster restore-points|restore|fork`, `roadstead history undelete` and `roadstead fleet verify-backups`.
 
 use anyhow::{Result, ensure};
+use base_ids::OperationId;
 use client_rest::{ClientError, ManagerClient};
 use fleet_model::backup::{
-    CreateFork, RequestedPoint, RestoreCluster, RestorePreview, RestoreResult, RestoreTarget, RestoreWindow,
-    Undelete, VerifiedBackup,
+    CreateFork, Fork, RequestedPoint, RestoreCluster, RestorePreview, RestoreResult, RestoreTarget,
+    RestoreWindow, Undelete, VerifiedBackup,
 };
 
 use super::confirm::counted;
@@ -137,15 +138,14 @@ async fn fork(fleet: &FleetSession, args: ForkArgs) -> Result<()> {
         allow_inconsistent_volumes: args.preview_args.allow_inconsistent_volumes,
     };
 
-    let preview = client.preview_fork(&org, &source, request.point, request.choices()).await;
+    let preview = client.preview_fork(&org, &source, request.point, request.choices(), request.nodes).await;
+    let point = preview.as_ref().map_or(request.point, |preview| previewed_point(request.point, preview));
     let decision = review(Change::Fork, preview, &args.preview_args, output)?;
     let Decision::Proceed { replace_lost_volumes } = decision else { return Ok(()) };
-    let mut fork = client.fork(&org, &CreateFork { replace_lost_volumes, ..request }).await?;
+    let mut fork = client.fork(&org, &CreateFork { point, replace_lost_volumes, ..request }).await?;
 
     let subject = format!("cluster {} from {}", fork.cluster.name, fork.point);
-    let creation = fork.cluster.operation.filter(|id| Some(*id) != fork.volumes_operation);
-    let operations: Vec<_> =
-        [creation, fork.volumes_operation, fork.nodes_operation].into_iter().flatten().collect();
+    let operations = unfinished_operations(&fork);
     if let Some(id) = operations.last().filter(|_| !args.wait.wait) {
         return print_result(
             output,
@@ -169,6 +169,29 @@ async fn fork(fleet: &FleetSession, args: ForkArgs) -> Result<()> {
         sentence += " It has no nodes yet.";
     }
     print_result(output, &fork, &sentence)
+}
+
+/// Returns the point of a fork that has exactly the previewed objects. Only `latest` can name another state by then. It
+/// is kept if the fork takes new snapshots, because a revision would select earlier ones.
+fn previewed_point(requested: RequestedPoint, preview: &RestorePreview) -> RequestedPoint {
+    let takes_snapshots = preview.volumes.iter().any(|volume| volume.snapshot_id.is_none());
+    match requested {
+        RequestedPoint::State(RestoreTarget::Latest) if !takes_snapshots => {
+            RestoreTarget::Revision(preview.point.revision).into()
+        }
+        _ => requested,
+    }
+}
+
+/// Returns the operations to wait for. There are several only in a fleet that may still run release 0.2.0.
+fn unfinished_operations(fork: &Fork) -> Vec<OperationId> {
+    let creation = fork.cluster.operation.filter(|id| Some(*id) != fork.volumes_operation);
+    let steps: Vec<OperationId> =
+        [creation, fork.volumes_operation, fork.nodes_operation].into_iter().flatten().collect();
+    match fork.operation {
+        Some(operation) if !steps.is_empty() => vec![operation],
+        _ => steps,
+    }
 }
 
 fn describe_restore(target: &TargetCluster, result: &RestoreResult) -> String {
@@ -206,4 +229,29 @@ pub(super) async fn undelete(
         counted(result.written, "object")
     );
     print_result(output, &result, &sentence)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_fork_has_the_previewed_state_unless_it_takes_new_snapshots() {
+        let new_snapshot = json!({"claim": "a/data", "volume_id": "v", "provider": "aws", "zone": "a", "size_bytes": 1, "is_block": false});
+        for (requested, volumes, expected) in [
+            ("latest", json!([]), "7"),
+            ("latest", json!([new_snapshot]), "latest"),
+            ("2026-01-02T16:00:00Z", json!([]), "2026-01-02T16:00:00Z"),
+        ] {
+            let preview = json!({
+                "point": {"revision": 7, "time": "2026-01-02T15:04:05Z"},
+                "written": 1, "deleted": 0, "rbac_withheld": 0, "lost_volumes": 0, "warnings": [], "volumes": volumes,
+            });
+            let actual =
+                previewed_point(requested.parse().unwrap(), &serde_json::from_value(preview).unwrap());
+            assert_eq!(actual.to_string(), expected);
+        }
+    }
 }

@@ -70,6 +70,7 @@ pub(super) fn review(
         }
         preview.warnings.iter().for_each(|warning| print_stderr(&describe_warning(warning)));
         describe_volumes(preview).iter().for_each(|text| print_stderr(text));
+        describe_pools(preview).iter().for_each(|text| print_stderr(text));
         describe_blocked(preview, MAX_SHOWN_WORKLOADS).iter().for_each(|line| print_stderr(line));
 
         if can_ask && preview.lost_volumes > 0 {
@@ -115,6 +116,7 @@ fn describe(preview: &RestorePreview) -> String {
         .chain(list_changes(preview))
         .chain(warnings)
         .chain(describe_volumes(preview))
+        .chain(describe_pools(preview))
         .chain(describe_blocked(preview, usize::MAX))
         .chain(hint)
         .collect::<Vec<_>>()
@@ -238,6 +240,26 @@ fn describe_volumes(preview: &RestorePreview) -> Option<String> {
     Some(lines.join("\n"))
 }
 
+/// Lists the node pools of a fork. Returns `None` if it gets none.
+fn describe_pools(preview: &RestorePreview) -> Option<String> {
+    if preview.pools.is_empty() {
+        return None;
+    }
+
+    let mut lines = vec!["New node pools:".to_owned()];
+    for pool in &preview.pools {
+        let mut line = format!("  {}: {}", pool.name, counted(u64::from(pool.size), "machine"));
+        if !pool.machine_type.is_empty() {
+            line += &format!(" of type {}", pool.machine_type);
+        }
+        if !pool.zones.is_empty() {
+            line += &format!(" in {}", pool.zones.join(", "));
+        }
+        lines.push(sanitize(&line));
+    }
+    Some(lines.join("\n"))
+}
+
 /// Returns the flag for the choice that a warning mentions. The console shows the same message, so it names no flag.
 fn flag_for(reason: &str) -> Option<&'static str> {
     Some(match reason {
@@ -345,6 +367,19 @@ mod tests {
             "  and 1 more",
         ];
         assert_eq!(describe_blocked(&preview, 1), expected);
+    }
+
+    #[test]
+    fn a_preview_lists_the_pools_of_a_fork() {
+        let pools = json!([
+            {"name": "main", "size": 2, "zones": ["a", "b"], "machine_type": "large"},
+            {"name": "db", "size": 1, "zones": [], "machine_type": ""},
+        ]);
+        let preview =
+            RestorePreview { pools: serde_json::from_value(pools).unwrap(), ..preview(0, json!([])) };
+
+        let expected = "New node pools:\n  main: 2 machines of type large in a, b\n  db: 1 machine";
+        assert_eq!(describe_pools(&preview).as_deref(), Some(expected));
     }
 
     #[test]

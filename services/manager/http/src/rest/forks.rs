@@ -155,8 +155,11 @@ async fn choose_origin(
         let query = ForkQuery { point: target, may_raise_quota: by_operator, choices, nodes: request.nodes };
         let (preview, planned) = plan(state, source, query).await?;
 
-        // A later state could have claims for which there is no copy, and pods for which there is no pool.
-        point = RestoreTarget::Revision(preview.point.revision).into();
+        // A later state could have claims for which there is no copy, and pods for which there is no pool. A past time
+        // is kept, because a cluster that has lost data uses some revisions twice.
+        if !matches!(target, RestoreTarget::Time(time) if time < state.now()) {
+            point = RestoreTarget::Revision(preview.point.revision).into();
+        }
         pools = planned;
         if choices.with_volumes {
             copies =

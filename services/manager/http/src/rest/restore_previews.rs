@@ -11,6 +11,7 @@ use fleet_model::backup::{
 };
 use manager_core::problem::ApiError;
 use manager_lifecycle::cloud::volume_copies;
+use manager_lifecycle::forks::ForkQuery;
 use manager_lifecycle::{LifecycleState, backup, isolation};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -72,6 +73,9 @@ pub(super) struct ForkParams {
     /// As in the fork.
     with_volumes: Option<bool>,
     /// As in the fork.
+    #[param(maximum = 1000)]
+    nodes: Option<u32>,
+    /// As in the fork.
     allow_outbound: Option<bool>,
     /// As in the fork.
     allow_public_load_balancers: Option<bool>,
@@ -132,7 +136,7 @@ pub(super) async fn undelete(
 }
 
 #[utoipa::path(get, path = "/api/v1/organizations/{organization}/clusters/{cluster}/fork-preview", operation_id = "preview_fork",
-    description = "Shows what a fork of this cluster would not get, and what would run a second time in it.",
+    description = "Shows the objects, volumes and node pools that a fork of this cluster would get, and the workloads that would not start in it.",
     params(("organization" = String, Path), ("cluster" = String, Path), ForkParams),
     responses((status = 200, body = RestorePreview),
         (status = 409, description = "This state cannot be forked.")))]
@@ -142,11 +146,11 @@ pub(super) async fn fork(
     uri: Uri,
 ) -> ApiResult<Json<RestorePreview>> {
     let params: ForkParams = parse_query(&uri)?;
+    super::forks::check_nodes(params.nodes).map_err(|reason| ApiError::Invalid(format!("nodes {reason}")))?;
     super::hibernation::check_not_hibernated_by_operator(&state, &ctx.caller, ctx.cluster.id).await?;
     isolation::check_not_quarantined(&ctx.cluster, "be forked")?;
 
     let point = backup::resolve_point(&state, &ctx.cluster, params.point.unwrap_or_default()).await?;
-    let action = PreviewAction::Fork { point, may_raise_quota: ctx.caller.is_operator() };
     let choices = RestoreChoices {
         replace_lost_volumes: params.replace_lost_volumes.unwrap_or_default(),
         with_volumes: params.with_volumes.unwrap_or_default(),
@@ -157,7 +161,10 @@ pub(super) async fn fork(
         allow_unconfined_pods: params.allow_unconfined_pods.unwrap_or_default(),
         allow_inconsistent_volumes: params.allow_inconsistent_volumes.unwrap_or_default(),
     };
-    preview(&state, &ctx, action, choices).await
+    let query = ForkQuery { point, may_raise_quota: ctx.caller.is_operator(), choices, nodes: params.nodes };
+    let (mut preview, _) = Box::pin(super::forks::plan(&state, &ctx, query)).await?;
+    volume_copies::add_costs(&state, ctx.organization.id, &mut preview).await?;
+    Ok(Json(preview))
 }
 
 fn parse_query<T: DeserializeOwned>(uri: &Uri) -> ApiResult<T> {
