@@ -162,10 +162,23 @@ fn restore_and_undelete(fleet: &TestFleet) -> Result<()> {
     expect_notes(&kubectl, "early")?;
     ensure!(volume_id(&kubectl)? != original && stored_ids(fleet)?.contains(&original));
 
+    let undone = kubectl.ok("-n shop get pvc data-db-0 -o jsonpath={.spec.volumeName}")?;
     let undo = serde_json::from_str::<Value>(&restored)?["previous_revision"].clone();
     fleet.cli(&format!("cluster restore demo --org demo --to {undo} --yes"))?;
     expect_notes(&kubectl, "early late")?;
     ensure!(volume_id(&kubectl)? == original);
+
+    // The volume of the undone restore keeps its object, through which an admin deletes it.
+    let state = kubectl.ok(&format!("get pv {undone} --no-headers"))?;
+    ensure!(state.contains("Released") && state.contains("Retain"), "{state}");
+    kubectl
+        .ok(&format!(r#"patch pv {undone} -p {{"spec":{{"persistentVolumeReclaimPolicy":"Delete"}}}}"#))?;
+    let goal = "the volume of the undone restore is deleted";
+    Wait::up_to(TIMEOUT).blocking_until(
+        goal,
+        || kubectl.ok("get pv"),
+        |volumes| !volumes.contains(&undone),
+    )?;
 
     // The last snapshot has the rows that the scheduled one lacks.
     let volume = kubectl.ok("-n shop get pvc data-db-0 -o jsonpath={.spec.volumeName}")?;

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use api_helpers::claims::IGNORE_DATA_SOURCE_ANNOTATION;
 use api_machinery::Document;
 use api_reconcile::EventText;
 use cloud_interface::{ClientToken, DesiredResource, ResourceState, VolumeSpec};
@@ -37,6 +38,13 @@ pub(super) struct NewVolume<'a> {
 /// Returns true if the claim is not newer than the class. Timestamps in RFC 3339 sort as text.
 pub(super) fn predates(claim: &Document, class: &Document) -> bool {
     str_at(claim, "metadata.creationTimestamp") <= str_at(class, "metadata.creationTimestamp")
+}
+
+/// Returns true if the claim's first contents come from a data source. A claim that replaces a lost one keeps the fields,
+/// which are immutable, but starts empty.
+fn uses_data_source(claim: &Document) -> bool {
+    let has_source = claim.get("spec.dataSource").is_some() || claim.get("spec.dataSourceRef").is_some();
+    has_source && claim.annotation(IGNORE_DATA_SOURCE_ANNOTATION).is_none()
 }
 
 pub(super) fn provisioning_failed(message: impl Into<String>) -> StorageError {
@@ -115,7 +123,8 @@ impl VolumeController {
         let selected = claim.annotation(SELECTED_NODE);
         let source_group = str_at(claim, "spec.dataSourceRef.apiGroup");
         // A data source of another group belongs to a volume populator.
-        let has_populator = !source_group.is_empty() && source_group != SNAPSHOT_GROUP;
+        let has_populator =
+            uses_data_source(claim) && !source_group.is_empty() && source_group != SNAPSHOT_GROUP;
         if has_populator
             || (selected.is_none() && str_at(&class, "volumeBindingMode") == "WaitForFirstConsumer")
         {
@@ -147,7 +156,7 @@ impl VolumeController {
         let mut parameters = parameters_of(&class);
         let mut fs_type = parameters.remove(FS_TYPE).unwrap_or_else(|| "ext4".to_owned());
         let mut desired = VolumeSpec { size_bytes, parameters, ..resting_spec(&entry) };
-        if claim.get("spec.dataSource").is_some() {
+        if uses_data_source(claim) {
             let snapshot = self.snapshot_for(claim).await?;
             let snapshot_bytes = fields_of(&snapshot).size_bytes;
             if snapshot.provider != entry.provider || snapshot_bytes > size_bytes {
@@ -272,7 +281,6 @@ pub(super) fn parameters_of(class: &Document) -> BTreeMap<String, String> {
 
 fn unsupported_reason(claim: &Document, class: &Document) -> Option<&'static str> {
     let is_shared = |mode: &Value| mode == "ReadWriteMany" || mode == "ReadOnlyMany";
-    let has_source = claim.get("spec.dataSource").is_some() || claim.get("spec.dataSourceRef").is_some();
     let checks = [
         (
             claim.get_array("spec.accessModes").iter().any(is_shared),
@@ -284,7 +292,7 @@ fn unsupported_reason(claim: &Document, class: &Document) -> Option<&'static str
             "a VolumeAttributesClass is not supported",
         ),
         (
-            has_source && str_at(claim, "spec.dataSource.kind") != "VolumeSnapshot",
+            uses_data_source(claim) && str_at(claim, "spec.dataSource.kind") != "VolumeSnapshot",
             "the data source must be a VolumeSnapshot in the claim's namespace",
         ),
         (

@@ -4,6 +4,8 @@
 //! earlier release, can therefore give it an empty volume. Its annotations say which data it gets. Anyone who can write
 //! a claim can set them, so they count only if the claim's UID was derived from them. No user can choose a UID.
 //!
+//! The claim's `dataSource` is ignored. It only named the first contents of the earlier volume.
+//!
 //! A check of the claim's name alone would let a new namespace read the snapshots of an earlier one with that name.
 
 use api_machinery::Document;

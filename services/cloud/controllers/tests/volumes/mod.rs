@@ -532,3 +532,22 @@ async fn a_plan_limits_new_and_growing_volumes_until_it_is_raised() {
     run_for(&cluster, 60).await;
     assert_eq!(total_gib(), 5);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_claim_that_replaces_a_lost_one_does_not_wait_for_its_data_source() {
+    for (group, kind) in [("snapshot.storage.k8s.io", "VolumeSnapshot"), ("example.com", "Populator")] {
+        let cluster = with_machine().await;
+        let source = json!({"apiGroup": group, "kind": kind, "name": "gone"});
+        let volume = create_claim(&cluster, "data", "1Gi", Some(source.clone()));
+        edit(&cluster, &CLAIMS, "data", |claim| claim["spec"]["dataSourceRef"] = source);
+        run_for(&cluster, 5).await;
+        assert!(cluster.api.read(&VOLUMES, "", &volume).is_none(), "{kind}");
+
+        edit(&cluster, &CLAIMS, "data", |claim| {
+            claim["metadata"]["annotations"][api_helpers::claims::IGNORE_DATA_SOURCE_ANNOTATION] =
+                json!("true");
+        });
+        run_for(&cluster, 60).await;
+        assert!(cluster.api.read(&VOLUMES, "", &volume).is_some(), "{kind}");
+    }
+}

@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use api_helpers::claims::ORIGINAL_VOLUME_ANNOTATION;
 use api_machinery::{Document, FieldPath, Quantity};
 use serde_json::{Value, json};
 
@@ -383,6 +384,7 @@ impl Strategy for PvcStrategy {
     }
     fn prepare_for_update(&self, _write_ctx: &WriteContext<'_>, new: &mut Document, old: &Document) {
         normalize_data_sources(new, Some(old));
+        accept_original_volume_name(new, old);
     }
     fn validate(&self, new: &Document) -> ErrorList {
         let mut errors = ErrorList::new();
@@ -410,6 +412,31 @@ impl Strategy for PvcStrategy {
     }
     fn return_deleted_object(&self) -> bool {
         true
+    }
+}
+
+/// Lets the manifest of a claim that a restore or a fork has given another volume name its original one. Upstream has no
+/// such claims.
+fn accept_original_volume_name(new: &mut Document, old: &Document) {
+    const VOLUME_NAME: &str = "spec.volumeName";
+    const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
+    let Some(original) = old.annotation(ORIGINAL_VOLUME_ANNOTATION) else { return };
+
+    let is_binding = new.annotation(BIND_COMPLETED).is_some() && old.annotation(BIND_COMPLETED).is_none();
+    if is_binding {
+        // If the binder owned the field, a server-side apply of the manifest would conflict with it.
+        let entries =
+            new.get_mut("metadata.managedFields").and_then(Value::as_array_mut).into_iter().flatten();
+        for entry in entries.filter(|entry| entry["operation"] == "Update") {
+            if let Some(Value::Object(fields)) = entry.pointer_mut("/fieldsV1/f:spec") {
+                fields.remove("f:volumeName");
+            }
+        }
+    } else if new.get_str(VOLUME_NAME) == Some(original) {
+        match old.get(VOLUME_NAME) {
+            Some(present) => new.set(VOLUME_NAME, present.clone()),
+            None => drop(new.remove(VOLUME_NAME)),
+        }
     }
 }
 

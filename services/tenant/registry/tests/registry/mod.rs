@@ -2,6 +2,7 @@
 
 mod admission;
 mod admission_inputs;
+mod claims;
 mod crud;
 mod custom;
 mod dual_stack;
