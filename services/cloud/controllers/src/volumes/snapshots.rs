@@ -119,13 +119,13 @@ pub(super) fn retains(content: &Document, id: &str) -> bool {
         && !mirrors::is_mirror_content(content.name())
 }
 
-/// Returns true if `claim` is unbound, and names this VolumeSnapshot as its data source.
-pub(super) fn waits_for(claim: &Document, namespace: &str, name: &str) -> bool {
-    claim.namespace() == namespace
+/// Returns the name of the VolumeSnapshot in `namespace` that an unbound `claim` has as its data source.
+pub(super) fn awaited_name<'a>(claim: &'a Document, namespace: &str) -> Option<&'a str> {
+    let is_waiting = claim.namespace() == namespace
         && str_at(claim, "spec.dataSource.kind") == "VolumeSnapshot"
-        && str_at(claim, "spec.dataSource.name") == name
         && str_at(claim, "spec.volumeName").is_empty()
-        && !claim.is_deleting()
+        && !claim.is_deleting();
+    is_waiting.then(|| str_at(claim, "spec.dataSource.name"))
 }
 
 /// Checks a claim for the snapshot of a Block volume. The node's kernel would otherwise mount a file system that a pod
@@ -239,7 +239,7 @@ impl VolumeController {
     /// Returns true if an unbound claim names `snapshot` as its data source.
     async fn has_waiting_claim(&self, snapshot: &Document) -> Result<bool, StorageError> {
         let claims = self.read_all(&CLAIMS).await?;
-        Ok(claims.iter().any(|claim| waits_for(claim, snapshot.namespace(), snapshot.name())))
+        Ok(claims.iter().any(|claim| awaited_name(claim, snapshot.namespace()) == Some(snapshot.name())))
     }
 
     /// Reads a VolumeSnapshot. One that is being deleted counts only while it has the driver's finalizer.

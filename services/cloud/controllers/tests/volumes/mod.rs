@@ -2,6 +2,7 @@
 
 mod automatic;
 mod handover;
+mod mirrors;
 mod sets;
 
 use api_machinery::Gvr;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use api_machinery::{Document, Gvr, Status};
 use tenant_client::ListOptions;
 
-use super::{Mirror, mirrors_of, recorded_mirrors};
+use super::{Mirror, namespace_of, recorded_mirrors};
 use crate::ledger::LedgerEntry;
 use crate::parse::parse_each;
 use crate::runner::CloudContext;
@@ -60,9 +60,16 @@ pub(in crate::volumes) async fn has_waiting_claim(
     claims: &[Document],
     members: &[LedgerEntry],
 ) -> Result<bool, Status> {
-    let mut mirrors = mirrors_of(members);
+    let namespace = members.iter().find_map(LedgerEntry::snapshot_origin).map_or("", namespace_of);
+    let names: Vec<&str> =
+        claims.iter().filter_map(|claim| snapshots::awaited_name(claim, namespace)).collect();
+    if names.is_empty() {
+        return Ok(false);
+    }
+
+    let mut mirrors = recorded_mirrors(context, Some(namespace));
     mirrors.retain(|mirror| {
-        claims.iter().any(|claim| snapshots::waits_for(claim, &mirror.namespace, &mirror.name))
+        names.contains(&mirror.name.as_str()) && members.iter().any(|member| member.token == mirror.token)
     });
     Ok(!visible(context, mirrors).await?.is_empty())
 }
