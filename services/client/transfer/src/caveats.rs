@@ -1,13 +1,17 @@
 //! Names what will not work in the target, although its object is copied.
+//!
+//! Not here: the objects that a workload lacks (`blocked`).
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::HashSet;
 
+use api_copy::admission_webhooks;
+use api_copy::blocked::{BlockReason, Cause};
 use api_machinery::json::{items, list_at, str_at, text};
 use serde_json::Value;
 
-use crate::object::{ObjectKey, annotation, built_in_kind, group_of, namespace_of, pod_spec};
-use crate::providers::{has_provider_domain, is_provider_driver};
-use crate::webhooks::{admission_webhooks, called_services};
+use crate::object::{ObjectKey, annotation, built_in_kind, document, group_of, pod_spec};
+use crate::providers::has_provider_domain;
+use crate::webhooks::called_services;
 
 /// The annotations with which a ServiceAccount gets an identity in a cloud.
 const CLOUD_IDENTITIES: [&str; 3] =
@@ -16,13 +20,9 @@ const CLOUD_IDENTITIES: [&str; 3] =
 /// The classes of providers' Ingress controllers, which need no IngressClass object.
 const PROVIDER_INGRESS_CLASSES: [&str; 4] = ["alb", "gce", "gce-internal", "azure/application-gateway"];
 
-/// Returns the notes about `object`. `skipped` has the objects that the target will lack.
-pub(crate) fn caveats(object: &Value, skipped: &HashSet<ObjectKey>) -> Vec<String> {
-    if let Some(spec) = pod_spec(object) {
-        return pod_caveats(spec, namespace_of(object), skipped);
-    }
-
-    let note = match built_in_kind(object) {
+/// Returns the note about `object`. `skipped` has the objects that the target will lack.
+pub(crate) fn caveat(object: &Value, skipped: &HashSet<ObjectKey>) -> Option<String> {
+    match built_in_kind(object) {
         "Service" if object["spec"]["type"] == "LoadBalancer" => Some(match str_at(object, "spec.loadBalancerClass") {
             class if has_provider_domain(class) => {
                 format!("gets no load balancer until you remove the class {class} and create it again")
@@ -57,15 +57,16 @@ pub(crate) fn caveats(object: &Value, skipped: &HashSet<ObjectKey>) -> Vec<Strin
             let adapter = needs_adapter.then(|| skipped.iter().filter(is_metrics_api).min()).flatten();
             adapter.map(|adapter| format!("may get no metrics, because {adapter} is left out"))
         }
-        _ => {
-            let mut webhooks = admission_webhooks(object).iter();
+        kind if kind.ends_with("WebhookConfiguration") => {
+            let configuration = document(object);
+            let mut webhooks = admission_webhooks(&configuration).iter();
             let outside = webhooks.find(|webhook| webhook["clientConfig"]["url"].is_string());
             outside.map(|webhook| {
                 format!("makes the target call {}, which it must be able to reach", str_at(webhook, "clientConfig.url"))
             })
         }
-    };
-    note.into_iter().collect()
+        _ => None,
+    }
 }
 
 /// Returns true for a network policy of Calico, Cilium or Antrea.
@@ -73,29 +74,10 @@ fn is_plug_in_policy(object: &Value) -> bool {
     text(&object["kind"]).ends_with("NetworkPolicy") && group_of(object) != "policy.networking.k8s.io"
 }
 
-fn pod_caveats(spec: &Value, namespace: &str, skipped: &HashSet<ObjectKey>) -> Vec<String> {
-    let mut needed = BTreeSet::from([
-        ObjectKey::new("", "ServiceAccount", namespace, text(&spec["serviceAccountName"])),
-        ObjectKey::new("scheduling.k8s.io", "PriorityClass", "", text(&spec["priorityClassName"])),
-        ObjectKey::new("node.k8s.io", "RuntimeClass", "", text(&spec["runtimeClassName"])),
-        ObjectKey::new("", "Node", "", text(&spec["nodeName"])),
-        ObjectKey::new("", "Node", "", text(&spec["nodeSelector"]["kubernetes.io/hostname"])),
-    ]);
-    let mut notes = Vec::new();
-    for volume in items(&spec["volumes"]) {
-        needed.insert(ObjectKey::new("", "Secret", namespace, str_at(volume, "secret.secretName")));
-        needed.insert(ObjectKey::new("", "ConfigMap", namespace, str_at(volume, "configMap.name")));
-
-        let driver = ObjectKey::new("storage.k8s.io", "CSIDriver", "", str_at(volume, "csi.driver"));
-        if is_provider_driver(&driver.name) && !skipped.contains(&driver) {
-            notes.push(format!("cannot start pods without the CSI driver {}", driver.name));
-        }
-        needed.insert(driver);
-    }
-    for key in needed.iter().filter(|key| skipped.contains(key)) {
-        notes.push(format!("cannot start pods without {key}, which is left out"));
-    }
-
+/// Returns the cause if a workload's pods select nodes by a label that only the source's provider sets, and that none
+/// of the target's `nodes` has.
+pub(crate) fn provider_node_label(workload: &Value, nodes: &[&Value]) -> Option<Cause> {
+    let spec = pod_spec(workload)?;
     let terms = list_at(
         spec,
         "affinity.nodeAffinity.requiredDuringSchedulingIgnoredDuringExecution.nodeSelectorTerms",
@@ -104,11 +86,13 @@ fn pod_caveats(spec: &Value, namespace: &str, skipped: &HashSet<ObjectKey>) -> V
     let required = expressions.filter(|item| !matches!(text(&item["operator"]), "NotIn" | "DoesNotExist"));
     let selected =
         spec["nodeSelector"].as_object().into_iter().flat_map(|selector| selector.keys().map(String::as_str));
-    let mut labels = selected.chain(required.map(|item| text(&item["key"])));
-    if let Some(label) = labels.find(|label| has_provider_domain(label) || *label == "agentpool") {
-        notes.push(format!("needs nodes with the label {label} of the source's provider"));
-    }
-    notes
+    let labels = selected.chain(required.map(|item| text(&item["key"])));
+
+    let label = labels
+        .filter(|label| has_provider_domain(label) || *label == "agentpool")
+        .find(|label| nodes.iter().all(|node| node["metadata"]["labels"][*label].is_null()))?;
+    let message = format!("It needs nodes with the label {label} of the source's provider.");
+    Some(Cause::new(BlockReason::MissingNode, message))
 }
 
 /// Returns the note about an object of this kind that is left out, if it may have been a safeguard.

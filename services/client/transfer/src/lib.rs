@@ -5,12 +5,16 @@
 //! the target afterward. Only the CLI uses this crate, so the service never receives the kubeconfig of a foreign cluster.
 //!
 //! `selection` follows the references between objects, `portable` removes what ties an object to its source, `storage`
-//! maps classes and volumes, and `caveats` names the rest. These are pure functions.
+//! maps classes and volumes, and `holds` keeps the copy from acting a second time. `blocked` and `caveats` name what will
+//! not work. These are pure functions.
 //!
-//! Not here: the data in volumes.
+//! Not here: the data in volumes, and the rules that all kinds of copy share (`api-copy`).
 
 mod api;
+mod blocked;
 mod caveats;
+mod existing;
+mod holds;
 mod kubeconfig;
 mod object;
 mod plan;
@@ -18,6 +22,7 @@ mod portable;
 mod providers;
 mod read;
 mod report;
+mod resume;
 mod selection;
 mod storage;
 mod target;
@@ -25,6 +30,7 @@ mod webhooks;
 mod write;
 
 pub use api::KubernetesClient;
+pub use api_copy::Consent;
 pub use plan::{PlanOptions, TransferPlan, export, plan};
 pub use read::{SourceObjects, read_all};
 pub use report::{TransferOutcome, TransferResult};

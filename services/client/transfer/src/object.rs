@@ -2,7 +2,9 @@
 
 use std::fmt;
 
-use api_machinery::json::{items, str_at, text};
+use api_copy::{is_built_in_group, pod_spec_path};
+use api_machinery::Document;
+use api_machinery::json::{items, str_at, text, value_at};
 use serde_json::Value;
 
 /// Holds an object's owner references without their UIDs, with which the garbage collector would delete the copy.
@@ -80,29 +82,17 @@ pub(crate) fn annotate(object: &mut Value, key: &str, value: impl Into<String>) 
     }
 }
 
-/// Returns true for the API groups that Kubernetes itself serves.
-pub(crate) fn is_built_in_group(group: &str) -> bool {
-    const DOMAIN_GROUPS: [&str; 15] = [
-        "admissionregistration",
-        "apiextensions",
-        "apiregistration",
-        "certificates",
-        "coordination",
-        "discovery",
-        "events",
-        "flowcontrol.apiserver",
-        "networking",
-        "node",
-        "rbac.authorization",
-        "resource",
-        "scheduling",
-        "storage",
-        "storagemigration",
-    ];
-    match group.strip_suffix(".k8s.io") {
-        Some(name) => DOMAIN_GROUPS.contains(&name),
-        None => !group.contains('.'),
-    }
+/// Returns a copy of `object` for the functions of `api_copy` that read it.
+pub(crate) fn document(object: &Value) -> Document {
+    Document::from_value(object.clone()).unwrap_or_default()
+}
+
+/// Lets a function of `api_copy` change `object`.
+pub(crate) fn edit<T>(object: &mut Value, change: impl FnOnce(&mut Document) -> T) -> T {
+    let mut document = Document::from_value(object.take()).unwrap_or_default();
+    let output = change(&mut document);
+    *object = document.into_value();
+    output
 }
 
 /// Returns the kind, or an empty string if it is not one of Kubernetes. A custom kind can also be named `Service`.
@@ -120,14 +110,7 @@ pub(crate) fn owners_of(object: &Value) -> Vec<Value> {
 
 /// Returns the spec of a pod or of a workload's pods.
 pub(crate) fn pod_spec(object: &Value) -> Option<&Value> {
-    match built_in_kind(object) {
-        "Pod" => Some(&object["spec"]),
-        "CronJob" => Some(&object["spec"]["jobTemplate"]["spec"]["template"]["spec"]),
-        "DaemonSet" | "Deployment" | "Job" | "ReplicaSet" | "ReplicationController" | "StatefulSet" => {
-            Some(&object["spec"]["template"]["spec"])
-        }
-        _ => None,
-    }
+    pod_spec_path(built_in_kind(object)).map(|path| value_at(object, path))
 }
 
 /// Removes `fields` from the object at the JSON pointer, if there is one.

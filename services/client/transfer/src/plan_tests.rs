@@ -1,14 +1,14 @@
 use api_machinery::json::list_at;
 
 use super::*;
-use crate::object::{annotation, name_of};
+use crate::object::annotation;
 
-const RBAC: &str = "rbac.authorization.k8s.io/v1";
-const ADMISSION: &str = "admissionregistration.k8s.io/v1";
+pub(super) const RBAC: &str = "rbac.authorization.k8s.io/v1";
+pub(super) const ADMISSION: &str = "admissionregistration.k8s.io/v1";
 const STORAGE: &str = "storage.k8s.io/v1";
 
 /// Returns an object named `NAME` or `NAMESPACE/NAME`. `fields` can also have metadata.
-fn object(api_version: &str, kind: &str, name: &str, mut fields: Value) -> Value {
+pub(super) fn object(api_version: &str, kind: &str, name: &str, mut fields: Value) -> Value {
     fields["apiVersion"] = api_version.into();
     fields["kind"] = kind.into();
     fields["metadata"]["uid"] = "source-uid".into();
@@ -19,7 +19,7 @@ fn object(api_version: &str, kind: &str, name: &str, mut fields: Value) -> Value
     fields
 }
 
-fn core(kind: &str, name: &str, fields: Value) -> Value {
+pub(super) fn core(kind: &str, name: &str, fields: Value) -> Value {
     object("v1", kind, name, fields)
 }
 
@@ -45,7 +45,7 @@ fn binding(name: &str, role: &str, account_namespace: &str) -> Value {
     object(RBAC, "ClusterRoleBinding", name, fields)
 }
 
-fn class(name: &str, provisioner: &str, is_default: bool) -> Value {
+pub(super) fn class(name: &str, provisioner: &str, is_default: bool) -> Value {
     let annotations = json!({"storageclass.kubernetes.io/is-default-class": is_default.to_string()});
     object(
         STORAGE,
@@ -73,15 +73,22 @@ fn bound_volume(driver: &str, id: &str, class: &str) -> [Value; 2] {
     ]
 }
 
-/// Plans for a target that serves every kind of `objects` and has `classes`.
-fn plan_for(objects: &[Value], classes: &[Value], options: &PlanOptions) -> Result<TransferPlan> {
-    let kind = |object: &Value| (text(&object["apiVersion"]).to_owned(), text(&object["kind"]).to_owned());
-    let kinds = objects.iter().chain(classes).map(kind).collect();
-    let target = TargetFacts { kinds, storage_classes: classes.to_vec(), csi_drivers: Vec::new() };
-    plan(objects.to_vec(), &target, options)
+/// Returns a target that serves every kind of `objects`, and has `classes` and a node.
+pub(super) fn target_for(objects: &[Value], classes: &[Value]) -> TargetFacts {
+    let node = core("Node", "new", json!({"status": {"conditions": [{"type": "Ready", "status": "True"}]}}));
+    TargetFacts {
+        kinds: objects.iter().chain(classes).map(crate::target::version_and_kind).collect(),
+        storage_classes: classes.to_vec(),
+        csi_drivers: Vec::new(),
+        existing: [(ObjectKey::of(&node), node)].into(),
+    }
 }
 
-fn copy_of<'a>(plan: &'a TransferPlan, name: &str) -> &'a Value {
+pub(super) fn plan_for(objects: &[Value], classes: &[Value], options: &PlanOptions) -> Result<TransferPlan> {
+    plan(objects.to_vec(), &target_for(objects, classes), options)
+}
+
+pub(super) fn copy_of<'a>(plan: &'a TransferPlan, name: &str) -> &'a Value {
     &plan.objects.iter().find(|planned| name_of(&planned.object) == name).expect(name).object
 }
 
@@ -108,7 +115,7 @@ fn check(table: &[(Value, &str, &str)]) {
 fn only_what_the_target_cannot_create_itself_is_copied() {
     let finished = json!({"status": {"conditions": [{"type": "Complete", "status": "True"}]}});
     let token = json!({
-        "type": TOKEN_SECRET_TYPE, "data": {"token": "eA=="},
+        "type": "kubernetes.io/service-account-token", "data": {"token": "eA=="},
         "metadata": {"annotations": {"kubernetes.io/service-account.name": "ci"}},
     });
     check(&[
@@ -221,7 +228,7 @@ fn an_object_that_will_not_work_is_copied_and_named() {
     let classed = json!({"spec": {"type": "LoadBalancer", "loadBalancerClass": "service.k8s.aws/nlb"}});
     check(&[
         (core("Node", "machine", json!({})), "skipped", "must join"),
-        (deployment("shop/pinned", json!({"nodeName": "machine"})), "copied", "without Node machine"),
+        (deployment("shop/pinned", json!({"nodeName": "machine"})), "copied", "Node machine does not exist"),
         (
             deployment("shop/pool", json!({"nodeSelector": {"eks.amazonaws.com/nodegroup": "a"}})),
             "copied",

@@ -1,20 +1,22 @@
 //! Removes from an object what ties it to its source. An export has this form, and converting it again changes nothing.
 //!
 //! The object keeps whatever its tools need to go on managing it: its `managedFields`, its addresses, and the status of
-//! a custom resource. `write` gives those to the copy after creating it.
+//! a custom resource or of finished work. `write` gives those to the copy after creating it.
 
 use std::collections::HashSet;
 
+use api_copy::{
+    AWAITS_SERVER_ANNOTATION, ReleasedLock, has_finished, protect_source, release_lock, renew_token,
+    suspend_finished_work,
+};
 use api_machinery::json::{str_at, text};
 use serde_json::Value;
 
 use crate::object::{
-    OWNERS_ANNOTATION, ObjectKey, annotate, annotation, built_in_kind, items_mut, namespace_of, owners_of,
-    remove, retain_items, set,
+    OWNERS_ANNOTATION, ObjectKey, annotate, annotation, built_in_kind, edit, items_mut, namespace_of,
+    owners_of, remove, retain_items, set,
 };
 use crate::providers::has_provider_domain;
-
-pub(crate) const TOKEN_SECRET_TYPE: &str = "kubernetes.io/service-account-token";
 
 /// The prefixes of finalizers that the source's own controllers have added. The target's add theirs.
 const SOURCE_FINALIZERS: [&str; 6] = [
@@ -33,6 +35,9 @@ pub(crate) fn make_portable(object: &mut Value, copied: &HashSet<ObjectKey>) -> 
     let kind = built_in_kind(object).to_owned();
     if kind.is_empty() {
         restart_generations(object);
+    } else if edit(object, |object| has_finished(object)) {
+        edit(object, suspend_finished_work);
+        notes.push("has finished, and does not run again".to_owned());
     } else {
         remove(object, "", &["status"]);
     }
@@ -45,12 +50,22 @@ pub(crate) fn make_portable(object: &mut Value, copied: &HashSet<ObjectKey>) -> 
             && !SOURCE_FINALIZERS.iter().any(|prefix| finalizer.starts_with(prefix))
     });
 
+    if edit(object, protect_source) && kind.is_empty() {
+        notes.push("keeps the source's resource when it is deleted".to_owned());
+    }
+    if edit(object, renew_token) {
+        notes.push("gets a new token, because the source's is not valid in another cluster".to_owned());
+    }
+    if edit(object, release_lock) == Some(ReleasedLock::HelmRelease) {
+        notes.push("is marked as failed, because Helm was still working on this revision".to_owned());
+    }
+
     match kind.as_str() {
-        "ServiceAccount" => remove(object, "", &["secrets"]),
-        "Secret" if object["type"] == TOKEN_SECRET_TYPE => {
-            remove(object, "", &["data"]);
-            remove(object, "/metadata/annotations", &["kubernetes.io/service-account.uid"]);
-            notes.push("gets a new token, because the source's is not valid in another cluster".to_owned());
+        "ServiceAccount" => {
+            let namespace = namespace_of(object).to_owned();
+            retain_items(object, "/secrets", |secret| {
+                copied.contains(&ObjectKey::new("", "Secret", &namespace, text(&secret["name"])))
+            });
         }
         "Pod" => {
             remove(object, "/spec", &["ephemeralContainers", "nodeName", "priority"]);
@@ -59,6 +74,10 @@ pub(crate) fn make_portable(object: &mut Value, copied: &HashSet<ObjectKey>) -> 
             });
         }
         "Service" => remove_injected_class(object),
+        // The source may be a fork. A transfer waits for the server, so its webhook needs no exception.
+        "MutatingWebhookConfiguration" | "ValidatingWebhookConfiguration" => {
+            remove(object, "/metadata/annotations", &[AWAITS_SERVER_ANNOTATION]);
+        }
         "Job" if object["spec"]["manualSelector"] != true => {
             remove(object, "/spec", &["selector"]);
             for labels in ["/metadata/labels", "/spec/template/metadata/labels"] {

@@ -137,9 +137,10 @@ pub(crate) fn is_machinery(object: &Value) -> bool {
     }
 }
 
-/// Returns true for a VolumeSnapshot or its content. A copy would take a new snapshot, or delete the source's.
+/// Returns true for a snapshot, a group snapshot or its content. A copy would take a new snapshot, of an empty volume.
 pub(crate) fn is_snapshot(object: &Value) -> bool {
-    group_of(object) == SNAPSHOT_GROUP && object["kind"] != "VolumeSnapshotClass"
+    matches!(group_of(object), SNAPSHOT_GROUP | "groupsnapshot.storage.k8s.io")
+        && !text(&object["kind"]).ends_with("Class")
 }
 
 /// Roadstead installs the snapshot API without a schema. Another cluster needs upstream's definitions.

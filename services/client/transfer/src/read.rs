@@ -3,14 +3,15 @@
 
 use std::collections::HashSet;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, anyhow};
+use api_copy::is_built_in_group;
 use api_machinery::json::{items, list_at, str_at, text};
 use futures::future::BoxFuture;
 use reqwest::Method;
 use serde_json::{Value, json};
 
 use crate::api::{KubernetesClient, encode_segment, group_path};
-use crate::object::{built_in_kind, is_built_in_group};
+use crate::object::built_in_kind;
 use crate::report::{TransferOutcome, TransferResult};
 
 /// The page size of kubectl.
@@ -19,15 +20,15 @@ const PAGE_SIZE: usize = 500;
 /// A server forgets old revisions, so a slow read may have to start again.
 const MAX_ATTEMPTS: u32 = 3;
 
-/// These are never copied, and change so often that their old revisions would be the first to expire.
-const UNREAD_RESOURCES: [&str; 2] = ["events", "leases"];
+/// Events are never copied, and change so often that their old revisions would be the first to expire.
+const UNREAD_RESOURCE: &str = "events";
 
 /// The contents of a source cluster.
 #[derive(Debug, Default)]
 pub struct SourceObjects {
     pub objects: Vec<Value>,
-    /// The revision of all objects, except those of aggregated APIs, which have stores of their own. `None` if the
-    /// source has changed too fast, so that each resource was read at another revision.
+    /// The revision of all objects, except Leases and those of aggregated APIs, which have stores of their own. `None` if
+    /// the source has changed too fast, so that each resource was read at another revision.
     pub revision: Option<u64>,
     /// A result for each resource that could not be read.
     pub failures: Vec<TransferResult>,
@@ -43,6 +44,8 @@ struct SourceResource {
 enum ListError {
     /// The server no longer has the revision, or has deleted the resource since.
     Outdated,
+    /// The server does not have the resource.
+    NotServed,
     Other(anyhow::Error),
 }
 
@@ -126,7 +129,7 @@ async fn discover(
         for resource in items(&list["resources"]) {
             let plural = text(&resource["name"]);
             let allows = |verb: &str| items(&resource["verbs"]).iter().any(|allowed| allowed == verb);
-            let is_unread = is_built_in_group(text(&group["name"])) && UNREAD_RESOURCES.contains(&plural);
+            let is_unread = is_built_in_group(text(&group["name"])) && plural == UNREAD_RESOURCE;
             let is_known = resources.iter().any(|known| known.plural == plural);
             if !plural.contains('/') && allows("list") && allows("create") && !is_unread && !is_known {
                 let kind = text(&resource["kind"]).to_owned();
@@ -167,13 +170,34 @@ async fn list_each(
     read: &mut SourceObjects,
 ) -> bool {
     for resource in resources {
-        match list(source, resource, revision).await {
+        // Leases change as often as Events. A copy has only the declared ones, and not their holders.
+        let is_lease = resource.api_version.starts_with("coordination.k8s.io/");
+        match list(source, resource, revision.filter(|_| !is_lease)).await {
             Ok(objects) => read.objects.extend(objects),
             Err(ListError::Outdated) => return false,
+            Err(ListError::NotServed) => {
+                read.failures.push(failure(&resource.kind, &anyhow!("the server does not serve it")));
+            }
             Err(ListError::Other(error)) => read.failures.push(failure(&resource.kind, &error)),
         }
     }
     true
+}
+
+/// Returns the present objects of one resource, and none if the cluster does not serve it.
+pub(crate) async fn list_latest(
+    cluster: &KubernetesClient,
+    api_version: &str,
+    kind: &str,
+    plural: &str,
+) -> Result<Vec<Value>> {
+    let resource =
+        SourceResource { api_version: api_version.into(), kind: kind.into(), plural: plural.into() };
+    match list(cluster, &resource, None).await {
+        Ok(objects) => Ok(objects),
+        Err(ListError::NotServed | ListError::Outdated) => Ok(Vec::new()),
+        Err(ListError::Other(error)) => Err(error),
+    }
 }
 
 async fn list(
@@ -196,6 +220,9 @@ async fn list(
         let response = source.send(Method::GET, &path, None).await.map_err(ListError::Other)?;
         if revision.is_some() && matches!(response.code, 404 | 410) {
             return Err(ListError::Outdated);
+        }
+        if response.code == 404 {
+            return Err(ListError::NotServed);
         }
 
         let page = response.into_body().map_err(ListError::Other)?;

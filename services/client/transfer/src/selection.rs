@@ -2,48 +2,33 @@
 //!
 //! [`exclusion`] judges each object alone. [`select`] then follows references, and leaves out whatever cannot work
 //! without an object that is left out. A user's workload is never left out for a reference in its pods, because its
-//! owner can repair that; `caveats` names it.
+//! owner can repair that; `blocked` names it.
 
 use std::collections::{HashMap, HashSet};
 
+use api_copy::{
+    has_finished, is_automatic_token, is_declared, is_join_token, is_runtime_state, is_snapshot_mirror,
+    is_temporary_hook,
+};
+use api_machinery::Document;
 use api_machinery::json::{items, list_at, str_at, text};
 use serde_json::Value;
 
 use crate::object::{
-    ADMISSION_GROUP, ObjectKey, RBAC_GROUP, annotation, built_in_kind, group_of, label, name_of,
-    namespace_of, owners_of, pod_spec,
+    ADMISSION_GROUP, ObjectKey, RBAC_GROUP, annotation, built_in_kind, document, edit, group_of, label,
+    name_of, namespace_of, owners_of, pod_spec,
 };
-use crate::portable::TOKEN_SECRET_TYPE;
 use crate::report::{TransferOutcome, TransferResult};
 use crate::{providers, storage, webhooks};
-
-/// The kinds that describe a cluster's own machines, addresses and history.
-const CLUSTER_STATE_KINDS: [&str; 12] = [
-    "CSINode",
-    "CSIStorageCapacity",
-    "CertificateSigningRequest",
-    "Event",
-    "IPAddress",
-    "Lease",
-    "LeaseCandidate",
-    "PodCertificateRequest",
-    "ResourceSlice",
-    "ServiceCIDR",
-    "StorageVersionMigration",
-    "VolumeAttachment",
-];
 
 /// The kinds that a controller creates again. Other owned objects, such as Secrets, may hold state.
 const GENERATED_KINDS: [&str; 6] =
     ["ControllerRevision", "EndpointSlice", "Job", "Pod", "ReplicaSet", "ResourceClaim"];
 
 /// The objects in `kube-system` that describe their own cluster.
-const GENERATED_SYSTEM_OBJECTS: [(&str, &str); 8] = [
-    ("ConfigMap", "extension-apiserver-authentication"),
-    ("ConfigMap", "kube-apiserver-legacy-service-account-token-tracking"),
+const GENERATED_SYSTEM_OBJECTS: [(&str, &str); 5] = [
     ("ConfigMap", "kubeadm-config"),
     ("ConfigMap", "kubelet-config"),
-    ("ConfigMap", "roadstead-network"),
     ("EndpointSlice", "kube-dns-built-in"),
     ("Service", "kube-dns"),
     ("ServiceAccount", "default"),
@@ -87,7 +72,9 @@ struct Dependency {
     relation: &'static str,
 }
 
-pub(crate) fn select(objects: Vec<Value>, options: SelectionOptions) -> Selection {
+pub(crate) fn select(mut objects: Vec<Value>, options: SelectionOptions) -> Selection {
+    objects.retain_mut(|object| !edit(object, |object| is_snapshot_mirror(object)));
+
     let index = SourceIndex::new(&objects);
     let mut exclusions: Vec<Option<Exclusion>> =
         objects.iter().map(|object| index.exclusion(object, options)).collect();
@@ -274,27 +261,21 @@ fn role_of(binding: &Value) -> ObjectKey {
     ObjectKey::new(RBAC_GROUP, kind, namespace, str_at(binding, "roleRef.name"))
 }
 
-fn is_generated(object: &Value) -> bool {
+/// Returns true if the target, or a controller in it, creates its own `object`. `document` is the same object.
+fn is_generated(object: &Value, document: &Document) -> bool {
     let kind = built_in_kind(object);
     let namespace = namespace_of(object);
     let name = name_of(object);
     let controller = owners_of(object).into_iter().find(|owner| owner["controller"] == true);
 
-    CLUSTER_STATE_KINDS.contains(&kind)
+    is_runtime_state(document)
+        || (is_default_of_control_plane(object) && !is_declared(document))
         || (controller.is_some() && GENERATED_KINDS.contains(&kind))
-        || matches!(namespace, "kube-public" | "kube-node-lease")
-        || !label(object, "kubernetes.io/bootstrapping").is_empty()
         || !label(object, "kube-aggregator.kubernetes.io/automanaged").is_empty()
-        || annotation(object, "apf.kubernetes.io/autoupdate-spec") == "true"
         || (namespace == "kube-system" && GENERATED_SYSTEM_OBJECTS.contains(&(kind, name)))
         || match kind {
             "Namespace" => matches!(name, "kube-system" | "kube-public" | "kube-node-lease"),
-            "ConfigMap" => name == "kube-root-ca.crt",
-            "ClusterTrustBundle" => name.starts_with("kubernetes.io:"),
             "PriorityClass" => name.starts_with("system-"),
-            "ClusterRole" | "ClusterRoleBinding" | "Role" | "RoleBinding" => {
-                name.starts_with("roadstead:") || name.starts_with("kubeadm:")
-            }
             "Service" | "Endpoints" | "EndpointSlice" => (namespace, name) == ("default", "kubernetes"),
             // The claim of an ephemeral volume.
             "PersistentVolumeClaim" => controller.is_some_and(|owner| owner["kind"] == "Pod"),
@@ -302,17 +283,42 @@ fn is_generated(object: &Value) -> bool {
         }
 }
 
+/// Returns true if `object` has the namespace, the name or the marks of a control plane's defaults. Manifests use
+/// those too.
+fn is_default_of_control_plane(object: &Value) -> bool {
+    let name = name_of(object);
+    matches!(namespace_of(object), "kube-public" | "kube-node-lease")
+        || !label(object, "kubernetes.io/bootstrapping").is_empty()
+        || annotation(object, "apf.kubernetes.io/autoupdate-spec") == "true"
+        || match built_in_kind(object) {
+            "ClusterTrustBundle" => name.starts_with("kubernetes.io:"),
+            "ClusterRole" | "ClusterRoleBinding" | "Role" | "RoleBinding" => {
+                name.starts_with("kubeadm:")
+                    || (name.starts_with("roadstead:") && !name.starts_with("roadstead:addon:"))
+            }
+            _ => false,
+        }
+}
+
+/// Returns true for finished work that keeps its manifest from running it again. Helm runs a hook again anyway, and the
+/// source removes a Job with a time to live too.
+fn is_record_of_work(work: &Document) -> bool {
+    is_declared(work)
+        && work.annotation("helm.sh/hook").is_none()
+        && work.get("spec.ttlSecondsAfterFinished").is_none()
+}
+
 /// Returns the reason why `object` does not move, whatever else does.
 fn exclusion(object: &Value, options: SelectionOptions) -> Option<Exclusion> {
     let with_dependents = |reason: &str| Some(Exclusion::WithDependents(reason.to_owned()));
-    let is_finished = |condition: &Value| {
-        matches!(text(&condition["type"]), "Complete" | "Failed") && condition["status"] == "True"
-    };
     let is_for_provider = |subject: &Value| providers::is_provider_user(text(&subject["name"]));
+    let document = document(object);
+    let is_token = is_join_token(&document) || is_automatic_token(&document);
 
     let reason = match built_in_kind(object) {
-        _ if is_generated(object) => return Some(Exclusion::Generated),
         "Node" => return with_dependents("machines must join the new cluster themselves"),
+        _ if is_token => "is a token of the source cluster",
+        _ if is_generated(object, &document) => return Some(Exclusion::Generated),
         _ if object["metadata"]["deletionTimestamp"].is_string() => "is being deleted",
         _ if providers::is_machinery(object) => return with_dependents("belongs to the source's provider"),
         _ if namespace_of(object) == "kube-system" && !options.include_kube_system => {
@@ -325,26 +331,12 @@ fn exclusion(object: &Value, options: SelectionOptions) -> Option<Exclusion> {
             return with_dependents("is only for users of the source's provider");
         }
         _ if providers::is_snapshot(object) => "refers to a snapshot of the source",
-        "Secret" if object["type"] == "bootstrap.kubernetes.io/token" || is_automatic_token(object) => {
-            "is a token of the source cluster"
-        }
         "PersistentVolume" => storage::volume_exclusion(object, options.with_volumes)?,
-        "Job" if list_at(object, "status.conditions").iter().any(is_finished) => {
-            "has finished, and would run again"
-        }
-        "Pod" if matches!(str_at(object, "status.phase"), "Succeeded" | "Failed") => {
-            "has finished, and would run again"
-        }
+        _ if is_temporary_hook(&document) => "belongs to a Helm hook, and would make the next upgrade fail",
+        _ if has_finished(&document) && !is_record_of_work(&document) => "has finished, and would run again",
         _ => return None,
     };
 
     let is_deleted_parent = matches!(built_in_kind(object), "Namespace" | "CustomResourceDefinition");
     if is_deleted_parent { with_dependents(reason) } else { Some(Exclusion::Alone(reason)) }
-}
-
-/// Returns true for the token Secrets that Kubernetes created for every ServiceAccount before version 1.24.
-fn is_automatic_token(secret: &Value) -> bool {
-    let account = annotation(secret, "kubernetes.io/service-account.name");
-    let suffix = name_of(secret).strip_prefix(account).and_then(|rest| rest.strip_prefix("-token-"));
-    secret["type"] == TOKEN_SECRET_TYPE && suffix.is_some_and(|suffix| suffix.len() == 5)
 }

@@ -9,11 +9,13 @@
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use anyhow::{Context, Result};
+use api_copy::{IGNORE_DATA_SOURCE_ANNOTATION, is_declared, is_reserved};
 use api_machinery::json::{list_at, str_at, text};
 use serde_json::{Value, json};
 
 use crate::object::{
-    ObjectKey, annotate, annotation, built_in_kind, items_mut, name_of, pod_spec, remove, set,
+    ObjectKey, annotate, annotation, built_in_kind, document, items_mut, name_of, namespace_of, pod_spec,
+    remove, set,
 };
 use crate::providers::{
     CINDER_DRIVER, EBS_DRIVER, LOCAL_PATH_PROVISIONER, ROADSTEAD_DISK_DRIVER, is_provider_driver,
@@ -24,10 +26,6 @@ const DEFAULT_CLASS_ANNOTATIONS: [&str; 2] =
     ["storageclass.kubernetes.io/is-default-class", "storageclass.beta.kubernetes.io/is-default-class"];
 /// Makes a class give cloud volumes once its cluster has a node pool. The cloud controllers read it.
 const FOLLOWS_DEFAULT_CLASS: &str = "roadstead.dev/follows-default-class";
-
-/// The UID in the `claimRef` of an exported volume. No claim has it, so the volume is bound to none, and its policy
-/// `Retain` keeps it.
-const AWAITING_HANDOVER: &str = "awaiting-handover";
 
 /// The annotation with which the source confirms that it has given up the volume with this ID.
 const HANDED_OVER: &str = "disk.roadstead.dev/handed-over";
@@ -56,6 +54,17 @@ const PROVISIONER_FIELDS: [&str; 6] = [
 /// The sources of a PersistentVolume that only a cloud's own driver can attach.
 const CLOUD_VOLUME_SOURCES: [&str; 5] =
     ["awsElasticBlockStore", "azureDisk", "azureFile", "cinder", "gcePersistentDisk"];
+/// The other sources that a node reaches over the network.
+const NETWORK_VOLUME_SOURCES: [&str; 8] =
+    ["cephfs", "fc", "glusterfs", "iscsi", "nfs", "portworxVolume", "rbd", "vsphereVolume"];
+/// The CSI drivers that mount a file share or a bucket from a pod's spec. Most others mount secrets or scratch space there.
+const FILE_SHARE_DRIVERS: [&str; 5] = [
+    "blob.csi.azure.com",
+    "file.csi.azure.com",
+    "gcsfuse.csi.storage.gke.io",
+    "nfs.csi.k8s.io",
+    "smb.csi.k8s.io",
+];
 
 /// Returns the reason why a PersistentVolume does not move. Its claim then gets a new volume.
 pub(crate) fn volume_exclusion(volume: &Value, with_volumes: bool) -> Option<&'static str> {
@@ -93,11 +102,18 @@ fn standard_driver(volume: &Value) -> Option<(&'static str, &'static str)> {
     }
 }
 
-fn is_reserved(volume: &Value) -> bool {
-    str_at(volume, "spec.claimRef.uid") == AWAITING_HANDOVER
+/// Returns true for a converted volume that may be a cloud volume of the source's fleet.
+pub(crate) fn is_cloud_disk(volume: &Value) -> bool {
+    matches!(str_at(volume, "spec.csi.driver"), EBS_DRIVER | CINDER_DRIVER)
 }
 
-fn is_handed_over(volume: &Value) -> bool {
+/// Returns true for a volume in a pod's spec that names storage outside the cluster.
+pub(crate) fn is_shared_inline_volume(volume: &Value) -> bool {
+    CLOUD_VOLUME_SOURCES.iter().chain(&NETWORK_VOLUME_SOURCES).any(|source| volume[*source].is_object())
+        || FILE_SHARE_DRIVERS.contains(&str_at(volume, "csi.driver"))
+}
+
+pub(crate) fn is_handed_over(volume: &Value) -> bool {
     let id = str_at(volume, "spec.csi.volumeHandle");
     !id.is_empty() && annotation(volume, HANDED_OVER) == id
 }
@@ -108,7 +124,7 @@ pub(crate) fn release_patch(desired: &Value, existing: &Value) -> Option<Value> 
     let is_same_volume = ["spec.csi.driver", "spec.csi.volumeHandle"]
         .into_iter()
         .all(|path| str_at(desired, path) == str_at(existing, path));
-    if !(is_handed_over(desired) && is_reserved(existing) && is_same_volume) {
+    if !(is_handed_over(desired) && is_same_volume && is_reserved(&document(existing))) {
         return None;
     }
 
@@ -123,11 +139,8 @@ pub(crate) fn release_patch(desired: &Value, existing: &Value) -> Option<Value> 
     Some(json!({"metadata": metadata, "spec": {"claimRef": claim}}))
 }
 
-/// Converts a PersistentVolume that moves. With `reserve`, no claim is bound to the copy, unless the volume has been
-/// handed over. Returns a note for the user.
-pub(crate) fn convert_volume(volume: &mut Value, reserve: bool) -> &'static str {
-    // Deleting the copy must not destroy storage that the source still uses.
-    set(volume, "/spec", "persistentVolumeReclaimPolicy", "Retain");
+/// Converts a PersistentVolume that moves. `holds` decides whether its claim is bound to it.
+pub(crate) fn convert_volume(volume: &mut Value) {
     remove(volume, "/metadata/annotations", &[PROVISIONED_BY]);
 
     let is_ours = str_at(volume, "spec.csi.driver") == ROADSTEAD_DISK_DRIVER;
@@ -140,35 +153,18 @@ pub(crate) fn convert_volume(volume: &mut Value, reserve: bool) -> &'static str 
         }
     }
 
-    let reserve = reserve || is_reserved(volume);
-    remove(volume, "/spec/claimRef", &["resourceVersion", "uid"]);
-    if is_handed_over(volume) {
-        return "was handed over, and has the reclaim policy Retain";
+    remove(volume, "/spec/claimRef", &["resourceVersion"]);
+    if !is_reserved(&document(volume)) {
+        remove(volume, "/spec/claimRef", &["uid"]);
     }
-    if !reserve {
-        return "uses the same storage as the source, with the reclaim policy Retain";
-    }
-
-    if !volume["spec"]["claimRef"].is_object() {
-        set(volume, "/spec", "claimRef", json!({"namespace": "default", "name": AWAITING_HANDOVER}));
-    }
-    set(volume, "/spec/claimRef", "uid", AWAITING_HANDOVER);
-    "still belongs to the source, so its claim is not bound to it"
 }
 
-/// Converts a claim. `copied` has the keys of all objects that move. Returns a note for the user.
-pub(crate) fn convert_claim(claim: &mut Value, copied: &HashSet<ObjectKey>) -> Option<&'static str> {
+/// Converts a claim. `copied` has the keys of all objects that move.
+pub(crate) fn convert_claim(claim: &mut Value, copied: &HashSet<ObjectKey>) {
     remove(claim, "/metadata/annotations", &BINDING_ANNOTATIONS);
-    if copied.contains(&ObjectKey::new("", "PersistentVolume", "", str_at(claim, "spec.volumeName"))) {
-        return None;
+    if !copied.contains(&ObjectKey::new("", "PersistentVolume", "", str_at(claim, "spec.volumeName"))) {
+        remove(claim, "/spec", &["volumeName"]);
     }
-
-    remove(claim, "/spec", &["volumeName"]);
-    // The claim would wait for the snapshot forever.
-    if str_at(claim, "spec.dataSource.kind") == "VolumeSnapshot" {
-        remove(claim, "/spec", &["dataSource", "dataSourceRef"]);
-    }
-    Some("does not get the source's data")
 }
 
 fn is_default(class: &Value) -> bool {
@@ -186,6 +182,14 @@ fn claim_specs(object: &Value) -> Vec<&Value> {
     }
 }
 
+/// The findings about a claim or a StatefulSet.
+#[derive(Default)]
+pub(crate) struct ClaimNotes {
+    pub changes: Vec<String>,
+    /// The reasons why a new claim gets no volume.
+    pub obstacles: Vec<String>,
+}
+
 /// Decides which storage each of the source's classes gives in the target.
 pub(crate) struct ClassMapping<'a> {
     /// The target's classes by name.
@@ -196,6 +200,8 @@ pub(crate) struct ClassMapping<'a> {
     running: BTreeSet<String>,
     /// The provisioner that each class has after the transfer.
     provisioners: BTreeMap<String, String>,
+    /// The keys of all objects that move.
+    copied: HashSet<ObjectKey>,
 }
 
 impl<'a> ClassMapping<'a> {
@@ -239,7 +245,7 @@ impl<'a> ClassMapping<'a> {
 
         let provisioner = |class: &Value| (name_of(class).to_owned(), text(&class["provisioner"]).to_owned());
         let provisioners = target_classes.iter().map(provisioner).collect();
-        Ok(ClassMapping { existing, requested: models, running, provisioners })
+        Ok(ClassMapping { existing, requested: models, running, provisioners, copied })
     }
 
     /// Returns a class for each requested name that neither cluster has. Claims can name a class that was deleted.
@@ -297,16 +303,16 @@ impl<'a> ClassMapping<'a> {
         Ok(Some(note))
     }
 
-    /// Adapts a claim or a StatefulSet to the classes. Call it after [`Self::map_class`]. Returns notes for the user.
-    pub(crate) fn map_claims(&self, object: &mut Value) -> Vec<String> {
-        let mut notes = Vec::new();
+    /// Adapts a claim or a StatefulSet to the classes. Call it after [`Self::map_class`].
+    pub(crate) fn map_claims(&self, object: &mut Value) -> ClaimNotes {
+        let mut notes = ClaimNotes::default();
         let mut renamed = BTreeMap::new();
         for spec in claim_specs(object) {
             let mut name = text(&spec["storageClassName"]);
             if let Some(model) = self.requested.get(name).filter(|_| self.existing.contains_key(name))
                 && name != name_of(model)
             {
-                notes.push(format!(
+                notes.changes.push(format!(
                     "has the class {} in place of {name}, which the target has too; change its manifest likewise",
                     name_of(model)
                 ));
@@ -317,15 +323,15 @@ impl<'a> ClassMapping<'a> {
             let is_shared = |mode: &Value| mode == "ReadWriteMany" || mode == "ReadOnlyMany";
             match self.provisioners.get(name).map(String::as_str) {
                 None if spec["storageClassName"] == "" => {
-                    notes.push("will wait until you create a PersistentVolume for it, because it has no class".to_owned());
+                    notes.obstacles.push("will wait until you create a PersistentVolume for it, because it has no class".to_owned());
                 }
-                None if !name.is_empty() => notes.push(format!(
+                None if !name.is_empty() => notes.obstacles.push(format!(
                     "will wait for a volume, because the target has no class {name}; pass --storage-class {name}=CLASS"
                 )),
                 Some(ROADSTEAD_DISK_DRIVER | LOCAL_PATH_PROVISIONER | EBS_DRIVER | CINDER_DRIVER)
                     if list_at(spec, "accessModes").iter().any(is_shared) =>
                 {
-                    notes.push(format!("will wait for a volume, because the class {name} has none for several nodes"));
+                    notes.obstacles.push(format!("will wait for a volume, because the class {name} has none for several nodes"));
                 }
                 _ => {}
             }
@@ -340,6 +346,39 @@ impl<'a> ClassMapping<'a> {
             items_mut(object, "/spec/volumeClaimTemplates").for_each(rename);
             rename(object);
         }
+
+        if built_in_kind(object) == "PersistentVolumeClaim" && object["spec"]["volumeName"].is_null() {
+            notes.obstacles.extend(self.map_data_source(object));
+        }
         notes
+    }
+
+    /// Lets a claim that was seeded from a snapshot or a claim get a new volume. Returns the reason if it cannot.
+    ///
+    /// The data source cannot change, so a claim without it could not be applied from its manifest again.
+    fn map_data_source(&self, claim: &mut Value) -> Option<String> {
+        let kind = str_at(claim, "spec.dataSource.kind").to_owned();
+        let name = str_at(claim, "spec.dataSource.name").to_owned();
+        if !matches!(kind.as_str(), "VolumeSnapshot" | "PersistentVolumeClaim") {
+            return None;
+        }
+
+        let class = claim["spec"]["storageClassName"].as_str().or(self.default_class().map(name_of));
+        let provisioner = self.provisioners.get(class.unwrap_or_default()).map(String::as_str);
+        if matches!(provisioner, Some(ROADSTEAD_DISK_DRIVER | LOCAL_PATH_PROVISIONER)) {
+            annotate(claim, IGNORE_DATA_SOURCE_ANNOTATION, "true");
+            return None;
+        }
+        if self.copied.contains(&ObjectKey::new("", &kind, namespace_of(claim), &name)) {
+            return None;
+        }
+        if is_declared(&document(claim)) {
+            return Some(format!(
+                "will wait until you create the {kind} {name}, which its manifest names, or a PersistentVolume for it"
+            ));
+        }
+
+        remove(claim, "/spec", &["dataSource", "dataSourceRef"]);
+        None
     }
 }

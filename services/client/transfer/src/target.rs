@@ -1,15 +1,17 @@
 //! Inspects the target: what it offers before a transfer, and whether it still works afterward.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 
 use anyhow::{Context, Result};
+use api_copy::{blocked, is_built_in_group};
 use api_machinery::json::{items, list_at, text};
 use futures::future::BoxFuture;
 use reqwest::Method;
 use serde_json::{Value, json};
 
 use crate::api::{KubernetesClient, encode_segment, group_path};
-use crate::object::{ObjectKey, name_of};
+use crate::object::{ObjectKey, built_in_kind, label, name_of, namespace_of};
+use crate::read::list_latest;
 
 /// The parts of a target that decide what it gets.
 #[derive(Debug, Default)]
@@ -18,21 +20,40 @@ pub struct TargetFacts {
     pub(crate) kinds: HashSet<(String, String)>,
     pub(crate) storage_classes: Vec<Value>,
     pub(crate) csi_drivers: Vec<String>,
+    /// Its objects of the source's kinds, and those that decide whether pods and webhooks start.
+    pub(crate) existing: HashMap<ObjectKey, Value>,
 }
 
 impl TargetFacts {
-    /// Reads the facts, and changes nothing.
+    /// Reads the facts that matter to the `source` objects, and changes nothing.
     ///
     /// # Errors
     /// Fails if the target cannot be reached, or its storage classes and drivers cannot be listed.
-    pub fn read(target: &KubernetesClient) -> BoxFuture<'_, Result<TargetFacts>> {
+    pub fn read<'a>(target: &'a KubernetesClient, source: &[Value]) -> BoxFuture<'a, Result<TargetFacts>> {
+        let source_kinds: HashSet<(String, String)> = source.iter().map(version_and_kind).collect();
         Box::pin(async move {
             let mut facts = TargetFacts::default();
             for (api_version, resources) in
                 discover_all(target).await.context("failed to read the target cluster")?
             {
-                for resource in items(&resources.unwrap_or_default()["resources"]) {
-                    facts.kinds.insert((api_version.clone(), text(&resource["kind"]).to_owned()));
+                let resources = resources.unwrap_or_default();
+                let is_built_in =
+                    is_built_in_group(api_version.split_once('/').map_or("", |(group, _)| group));
+                for resource in items(&resources["resources"]) {
+                    let plural = text(&resource["name"]);
+                    let kind = (api_version.clone(), text(&resource["kind"]).to_owned());
+                    let affects_start = blocked::RESOURCES.contains(&plural) || plural == "endpointslices";
+
+                    if !plural.contains('/')
+                        && (source_kinds.contains(&kind) || (is_built_in && affects_start))
+                    {
+                        // The user may be allowed to create what they cannot list. The writer then finds the objects.
+                        let listed = list_latest(target, &api_version, &kind.1, plural).await;
+                        for object in listed.unwrap_or_default() {
+                            facts.existing.insert(ObjectKey::of(&object), object);
+                        }
+                    }
+                    facts.kinds.insert(kind);
                 }
             }
 
@@ -48,8 +69,35 @@ impl TargetFacts {
     }
 
     pub(crate) fn serves(&self, object: &Value) -> bool {
-        self.kinds.contains(&(text(&object["apiVersion"]).to_owned(), text(&object["kind"]).to_owned()))
+        self.kinds.contains(&version_and_kind(object))
     }
+
+    pub(crate) fn nodes(&self) -> Vec<&Value> {
+        self.existing.values().filter(|object| built_in_kind(object) == "Node").collect()
+    }
+
+    /// Returns true if a node is Ready. Without one, waiting for a server's pods is of no use.
+    pub(crate) fn has_ready_node(&self) -> bool {
+        let is_ready = |condition: &Value| condition["type"] == "Ready" && condition["status"] == "True";
+        self.nodes().into_iter().any(|node| list_at(node, "status.conditions").iter().any(is_ready))
+    }
+
+    pub(crate) fn has_ready_endpoint(&self, service: &ObjectKey) -> bool {
+        self.existing.values().any(|object| {
+            built_in_kind(object) == "EndpointSlice"
+                && namespace_of(object) == service.namespace
+                && label(object, "kubernetes.io/service-name") == service.name
+                && is_slice_ready(object)
+        })
+    }
+}
+
+pub(crate) fn version_and_kind(object: &Value) -> (String, String) {
+    (text(&object["apiVersion"]).to_owned(), text(&object["kind"]).to_owned())
+}
+
+fn is_slice_ready(slice: &Value) -> bool {
+    items(&slice["endpoints"]).iter().any(|endpoint| endpoint["conditions"]["ready"] != false)
 }
 
 /// Returns each API version with its list of resources.
@@ -62,13 +110,6 @@ async fn discover_all(target: &KubernetesClient) -> Result<Vec<(String, Result<V
         lists.push((api_version.to_owned(), target.get(&group_path(api_version)).await));
     }
     Ok(lists)
-}
-
-/// Returns true if a node is Ready. Without one, waiting for a server's pods is of no use.
-pub(crate) async fn has_ready_node(target: &KubernetesClient) -> bool {
-    let is_ready = |condition: &Value| condition["type"] == "Ready" && condition["status"] == "True";
-    let nodes = target.get("/api/v1/nodes?limit=100").await.unwrap_or_default();
-    items(&nodes["items"]).iter().any(|node| list_at(node, "status.conditions").iter().any(is_ready))
 }
 
 /// Returns true if the Service has a ready endpoint, or names a server outside the cluster.
@@ -85,8 +126,7 @@ pub(crate) async fn is_service_ready(target: &KubernetesClient, service: &Object
         "/apis/discovery.k8s.io/v1/namespaces/{namespace}/endpointslices?labelSelector=kubernetes.io/service-name%3D{name}"
     );
     let slices = target.get(&path).await.unwrap_or_default();
-    let mut endpoints = items(&slices["items"]).iter().flat_map(|slice| items(&slice["endpoints"]));
-    endpoints.any(|endpoint| endpoint["conditions"]["ready"] != false)
+    items(&slices["items"]).iter().any(is_slice_ready)
 }
 
 /// Returns the reasons why the target does not serve discovery, does not accept new objects in `namespaces`, or does not

@@ -1,52 +1,227 @@
-//! Finds the servers that an object makes the API server call: admission and conversion webhooks, and aggregated APIs.
+//! Orders the start of webhooks and workloads: a webhook waits for its server, and other pods wait for the webhook.
 //!
 //! An object that could block its own server is created only once its Service has a ready endpoint. Creating a webhook
 //! with the policy `Ignore` and switching it later would leave it open if the user never returned.
 
-use api_machinery::json::{items, text};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+
+use api_copy::{ServiceName, matches_new_pods, pod_spec_path, selects, webhook_id};
+use api_machinery::LabelSelector;
+use api_machinery::json::{items, str_at, string_map, text, value_at};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
 
-use crate::object::{ObjectKey, built_in_kind, is_built_in_group};
+use crate::object::{ADMISSION_GROUP, ObjectKey, built_in_kind, document, namespace_of, pod_spec};
+use crate::target::TargetFacts;
 
-fn service_key(reference: &Value) -> Option<ObjectKey> {
-    let key = ObjectKey::new("", "Service", text(&reference["namespace"]), text(&reference["name"]));
-    reference.is_object().then_some(key)
-}
-
-/// Returns the admission webhooks of a configuration, and none for other kinds.
-pub(crate) fn admission_webhooks(object: &Value) -> &[Value] {
-    match built_in_kind(object) {
-        "MutatingWebhookConfiguration" | "ValidatingWebhookConfiguration" => items(&object["webhooks"]),
-        _ => &[],
-    }
+fn service_key(service: ServiceName) -> ObjectKey {
+    ObjectKey::new("", "Service", &service.namespace, &service.name)
 }
 
 /// Returns the Services that the API server calls because of `object`.
 pub(crate) fn called_services(object: &Value) -> Vec<ObjectKey> {
-    let references = match built_in_kind(object) {
-        "APIService" => vec![&object["spec"]["service"]],
-        "CustomResourceDefinition" => {
-            vec![&object["spec"]["conversion"]["webhook"]["clientConfig"]["service"]]
-        }
-        _ => admission_webhooks(object).iter().map(|webhook| &webhook["clientConfig"]["service"]).collect(),
-    };
-    references.into_iter().filter_map(service_key).collect()
+    api_copy::called_services(&document(object)).into_iter().map(service_key).collect()
 }
 
-/// Returns the Services without which `object` breaks its cluster. An unavailable aggregated API fails discovery and
-/// keeps namespaces from being deleted. A webhook that matches built-in resources can even block its own server's pods.
-pub(crate) fn required_services(object: &Value) -> Vec<ObjectKey> {
-    if built_in_kind(object) == "APIService" {
-        return called_services(object);
+/// Returns the Services that must be ready before `object` is created.
+///
+/// A webhook for pods waits even if it fails open. Its workloads start once it exists, and would miss its changes.
+pub(crate) fn awaited_services(object: &Value) -> Vec<ObjectKey> {
+    let object = document(object);
+    let for_pods = api_copy::admission_webhooks(&object)
+        .iter()
+        .filter(|webhook| matches_new_pods(&webhook["rules"]))
+        .filter_map(|webhook| ServiceName::from_reference(&webhook["clientConfig"]["service"]));
+    api_copy::required_services(&object).into_iter().chain(for_pods).map(service_key).collect()
+}
+
+/// A webhook or an admission policy that changes or checks new pods.
+struct PodCheck {
+    id: String,
+    namespaces: LabelSelector,
+    pods: LabelSelector,
+}
+
+impl PodCheck {
+    /// The selectors of all `scopes` must match. Match conditions are taken to hold, which only delays a pod.
+    fn new(id: &str, scopes: &[&Value]) -> PodCheck {
+        let combined = |field: &str| {
+            let selectors = scopes.iter().filter_map(|scope| LabelSelector::from_json(&scope[field]));
+            LabelSelector { requirements: selectors.flat_map(|selector| selector.requirements).collect() }
+        };
+        PodCheck {
+            id: id.to_owned(),
+            namespaces: combined("namespaceSelector"),
+            pods: combined("objectSelector"),
+        }
+    }
+}
+
+/// The objects of a plan, for finding the relations between its webhooks and its workloads.
+pub(crate) struct WebhookIndex<'a> {
+    objects: HashMap<ObjectKey, &'a Value>,
+    workloads: Vec<&'a Value>,
+}
+
+impl<'a> WebhookIndex<'a> {
+    pub(crate) fn new(objects: impl Iterator<Item = &'a Value>) -> WebhookIndex<'a> {
+        let objects: HashMap<ObjectKey, &Value> =
+            objects.map(|object| (ObjectKey::of(object), object)).collect();
+        let workloads = objects.values().copied().filter(|object| pod_spec(object).is_some()).collect();
+        WebhookIndex { objects, workloads }
     }
 
-    let matches_built_in = |rule: &Value| {
-        items(&rule["apiGroups"]).iter().map(text).any(|group| group == "*" || is_built_in_group(group))
-    };
-    admission_webhooks(object)
-        .iter()
-        .filter(|webhook| webhook["failurePolicy"] != "Ignore")
-        .filter(|webhook| items(&webhook["rules"]).iter().any(matches_built_in))
-        .filter_map(|webhook| service_key(&webhook["clientConfig"]["service"]))
-        .collect()
+    /// Returns the workloads behind a Service, or `None` if its endpoints are not pods.
+    pub(crate) fn servers(&self, service: &ObjectKey) -> Option<Vec<&'a Value>> {
+        let spec = &self.objects.get(service)?["spec"];
+        if spec["type"] == "ExternalName" || !spec["selector"].is_object() {
+            return None;
+        }
+
+        let is_server = |workload: &&Value| {
+            namespace_of(workload) == service.namespace && selects(&spec["selector"], pod_labels(workload))
+        };
+        Some(self.workloads.iter().copied().filter(is_server).collect())
+    }
+
+    /// Returns the IDs of the webhooks and policies that admit each workload's pods. Other workloads are left out.
+    pub(crate) fn webhooks_by_workload(&self, target: &TargetFacts) -> HashMap<ObjectKey, Vec<String>> {
+        let checks: Vec<PodCheck> =
+            self.objects.values().flat_map(|object| self.pod_checks(object)).collect();
+
+        let mut found = HashMap::new();
+        for workload in &self.workloads {
+            let namespace = self.namespace_labels(namespace_of(workload), target);
+            let pod = string_map(pod_labels(workload));
+            let matching = checks
+                .iter()
+                .filter(|check| check.namespaces.matches(&namespace) && check.pods.matches(&pod));
+            let ids: BTreeSet<String> = matching.map(|check| check.id.clone()).collect();
+            if !ids.is_empty() {
+                found.insert(ObjectKey::of(workload), Vec::from_iter(ids));
+            }
+        }
+        found
+    }
+
+    fn pod_checks(&self, object: &Value) -> Vec<PodCheck> {
+        // `resume` finds policy bindings only in this version.
+        if object["apiVersion"] != "admissionregistration.k8s.io/v1" {
+            return Vec::new();
+        }
+        let Some(id) = webhook_id(&document(object)) else { return Vec::new() };
+
+        let Some(policy_kind) = built_in_kind(object).strip_suffix("Binding") else {
+            let webhooks =
+                items(&object["webhooks"]).iter().filter(|webhook| matches_new_pods(&webhook["rules"]));
+            return webhooks.map(|webhook| PodCheck::new(&id, &[webhook])).collect();
+        };
+
+        let policy = ObjectKey::new(ADMISSION_GROUP, policy_kind, "", str_at(object, "spec.policyName"));
+        let constraints = self.objects.get(&policy).map(|policy| &policy["spec"]["matchConstraints"]);
+        let constraints = constraints.filter(|constraints| matches_new_pods(&constraints["resourceRules"]));
+        Vec::from_iter(
+            constraints
+                .map(|constraints| PodCheck::new(&id, &[constraints, &object["spec"]["matchResources"]])),
+        )
+    }
+
+    /// Returns the labels that a namespace has after the transfer. Of the target's own, only `default` gets new ones.
+    fn namespace_labels(&self, name: &str, target: &TargetFacts) -> BTreeMap<String, String> {
+        let key = ObjectKey::new("", "Namespace", "", name);
+        let existing = target.existing.get(&key);
+        let copied = self.objects.get(&key).copied().filter(|_| existing.is_none() || name == "default");
+
+        let mut labels = BTreeMap::from([("kubernetes.io/metadata.name".to_owned(), name.to_owned())]);
+        for namespace in copied.into_iter().chain(existing) {
+            labels.extend(string_map(&namespace["metadata"]["labels"]));
+        }
+        labels
+    }
+
+    /// Returns the workloads that cannot wait for webhooks: the servers of webhooks and aggregated APIs, the parts of the
+    /// cluster itself, and the workloads behind the Services that a server's settings name.
+    pub(crate) fn needed_by_servers(&self) -> HashSet<ObjectKey> {
+        let mut services: Vec<ObjectKey> =
+            self.objects.values().flat_map(|object| called_services(object)).collect();
+        let mut visited = HashSet::new();
+        let mut needed = HashSet::new();
+        while let Some(service) = services.pop() {
+            if !visited.insert(service.clone()) {
+                continue;
+            }
+            for server in self.servers(&service).unwrap_or_default() {
+                needed.insert(ObjectKey::of(server));
+                services.extend(self.named_services(server));
+            }
+        }
+
+        let system = self.workloads.iter().copied().filter(|workload| is_part_of_cluster(workload));
+        needed.extend(system.map(ObjectKey::of));
+        needed
+    }
+
+    /// Returns the Services whose host names are in a workload's arguments, variables, ConfigMaps or Secrets.
+    fn named_services(&self, workload: &Value) -> Vec<ObjectKey> {
+        let namespace = namespace_of(workload);
+        let mut settings = Vec::new();
+        self.collect_settings(pod_spec(workload).unwrap_or(&Value::Null), namespace, &mut settings);
+
+        let is_separator = |character: char| !character.is_ascii_alphanumeric() && !"-.".contains(character);
+        let mut services = Vec::new();
+        for host in settings.iter().flat_map(|setting| setting.split(is_separator)) {
+            // The name of a StatefulSet's pod can come before that of its Service.
+            let parts: Vec<&str> = host.split('.').take(3).collect();
+            let candidates = match parts[..] {
+                [name] => vec![(namespace, name)],
+                [first, second] => vec![(second, first), (namespace, second)],
+                [first, second, third] => vec![(second, first), (third, second)],
+                _ => Vec::new(),
+            };
+            let keys = candidates
+                .into_iter()
+                .map(|(namespace, name)| ObjectKey::new("", "Service", namespace, name));
+            services.extend(keys.filter(|key| self.objects.contains_key(key)));
+        }
+        services
+    }
+
+    /// Adds the texts that `part` of a pod's spec gives to its containers.
+    fn collect_settings(&self, part: &Value, namespace: &str, settings: &mut Vec<String>) {
+        let data = |kind: &str, reference: &Value| {
+            let name = reference["secretName"].as_str().unwrap_or(text(&reference["name"]));
+            let object = self.objects.get(&ObjectKey::new("", kind, namespace, name));
+            object.map(|object| string_map(&object["data"])).unwrap_or_default().into_values()
+        };
+        let decode = |value: String| String::from_utf8(STANDARD.decode(value).ok()?).ok();
+
+        for item in items(part) {
+            self.collect_settings(item, namespace, settings);
+        }
+        for (field, value) in part.as_object().into_iter().flatten() {
+            match field.as_str() {
+                "value" => settings.push(text(value).to_owned()),
+                "args" | "command" => settings.extend(items(value).iter().map(|item| text(item).to_owned())),
+                "configMap" | "configMapKeyRef" | "configMapRef" => settings.extend(data("ConfigMap", value)),
+                "secret" | "secretKeyRef" | "secretRef" => {
+                    settings.extend(data("Secret", value).filter_map(decode))
+                }
+                _ => self.collect_settings(value, namespace, settings),
+            }
+        }
+    }
+}
+
+fn pod_labels(workload: &Value) -> &Value {
+    let template = pod_spec_path(built_in_kind(workload)).and_then(|path| path.strip_suffix("spec"));
+    value_at(workload, &format!("{}metadata.labels", template.unwrap_or_default()))
+}
+
+/// Returns true for a workload that may provide the network, the DNS or the storage of every other pod.
+fn is_part_of_cluster(workload: &Value) -> bool {
+    let spec = pod_spec(workload).unwrap_or(&Value::Null);
+    namespace_of(workload) == "kube-system"
+        || text(&spec["priorityClassName"]).starts_with("system-")
+        || (built_in_kind(workload) == "DaemonSet" && spec["hostNetwork"] == true)
 }

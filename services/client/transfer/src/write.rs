@@ -7,10 +7,11 @@
 //! A copy keeps the field managers of its original. After a plain create, the transfer would own every field, and each
 //! later server-side apply would be a conflict.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use api_copy::{AWAITS_WEBHOOK_GATE, admission_webhooks, has_gate};
 use api_machinery::json::{items, list_at, str_at, text};
 use futures::future::BoxFuture;
 use futures::stream::{self, StreamExt};
@@ -19,15 +20,20 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use crate::api::{ApiResponse, KubernetesClient, encode_segment, group_path};
-use crate::object::{
-    OWNERS_ANNOTATION, ObjectKey, annotate, built_in_kind, items_mut, name_of, namespace_of, owners_of,
-    pod_spec, remove, set,
+use crate::blocked::WILL_NOT_START;
+use crate::existing::{
+    FIELD_MANAGER, is_in_every_cluster, is_unfinished, missing_fields, request_body, unchanged,
 };
-use crate::plan::{PlannedObject, Stage, TransferPlan};
+use crate::object::{
+    ObjectKey, annotate, built_in_kind, document, items_mut, name_of, namespace_of, owners_of, pod_spec,
+    remove, set,
+};
+use crate::plan::{PlannedObject, Stage, TransferPlan, waiting_for};
 use crate::report::{TransferOutcome, TransferResult};
+use crate::resume::resume;
 use crate::storage::release_patch;
-use crate::target::{find_problems, has_ready_node, is_service_ready};
-use crate::webhooks::{admission_webhooks, required_services};
+use crate::target::{find_problems, is_service_ready};
+use crate::webhooks::awaited_services;
 
 /// Concurrent writes share Raft entries, but must leave room for the cluster's own requests.
 const MAX_CONCURRENT_WRITES: usize = 16;
@@ -40,7 +46,6 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// A webhook can select namespaces, so the final check writes to several. Each costs nine requests.
 const MAX_CHECKED_NAMESPACES: usize = 20;
 
-const FIELD_MANAGER: &str = "roadstead-import";
 /// An unfinished object has this annotation, because one without any field would have no field manager either.
 const UNFINISHED_ANNOTATION: &str = "roadstead.dev/import-unfinished";
 
@@ -54,7 +59,8 @@ pub struct TransferReport {
 }
 
 /// Creates the objects of `plan`. It can be repeated: existing objects stay as they are, except that a volume loses its
-/// reservation after its handover. It waits up to `timeout` for the servers of webhooks and aggregated APIs.
+/// reservation after its handover, and a workload loses its gate once its webhooks exist. It waits up to `timeout` for
+/// the servers of webhooks and aggregated APIs.
 ///
 /// # Errors
 /// Fails if the target cannot be reached.
@@ -64,6 +70,7 @@ pub fn apply(
     timeout: Duration,
 ) -> BoxFuture<'_, Result<TransferReport>> {
     Box::pin(async move {
+        let timeout = if plan.has_ready_node { timeout } else { Duration::ZERO };
         let mut writer = Writer { target, stored: Vec::new(), results: plan.left_out };
         let mut stages: Vec<Vec<PlannedObject>> = Stage::ALL.map(|_| Vec::new()).into();
         for planned in plan.objects {
@@ -82,6 +89,8 @@ pub fn apply(
         }
 
         let problems = writer.check().await.context("failed to check the target")?;
+        writer.start_workloads().await;
+
         for mut object in writer.stored {
             if let Some(reason) = object.unfinished {
                 object.result.outcome = TransferOutcome::Failed;
@@ -188,26 +197,20 @@ impl Writer<'_> {
         let collection = format!("{}{scope}/{plural}", group_path(api_version));
         let path = format!("{collection}/{}", encode_segment(name_of(object)));
 
-        let mut body = object.clone();
-        remove(&mut body, "/metadata", &["managedFields"]);
-        remove(&mut body, "/metadata/annotations", &[OWNERS_ANNOTATION]);
-        let mut marked = body.clone();
+        let mut marked = request_body(object);
         // A workload always has fields, and its controller would pass the annotation on.
         if pod_spec(object).is_none() {
             annotate(&mut marked, UNFINISHED_ANNOTATION, "true");
         }
         let mut response = self.write(Method::POST, &collection, &marked).await?;
 
-        let is_in_every_cluster =
-            name_of(object) == "default" && matches!(built_in_kind(object), "Namespace" | "ServiceAccount");
-        let is_merged = response.code == 409 && is_in_every_cluster;
+        let is_merged = response.code == 409 && is_in_every_cluster(object);
         if is_merged {
-            // The target's own lack the source's labels and image pull secrets. Their own values may be safeguards.
-            remove_present_fields(&mut body, &self.target.get(&path).await?);
-            response = self.write(Method::PATCH, &path, &body).await?;
+            let patch = missing_fields(object, &self.target.get(&path).await?);
+            response = self.write(Method::PATCH, &path, &patch).await?;
         }
 
-        // The one change to an existing object: a volume that was handed over loses its reservation.
+        // A volume that was handed over loses its reservation.
         if response.code == 409
             && built_in_kind(object) == "PersistentVolume"
             && let Some(patch) = release_patch(object, &self.target.get(&path).await?)
@@ -227,11 +230,14 @@ impl Writer<'_> {
             }
         };
 
-        let is_ours = |entry: &Value| entry["manager"] == FIELD_MANAGER;
-        let is_unfinished = is_new || list_at(&current, "metadata.managedFields").iter().any(is_ours);
-        if !is_unfinished {
-            let detail = if is_merged { "" } else { "was left unchanged" };
-            result = TransferResult::new(object, TransferOutcome::Exists, detail);
+        // The target may have changed since the plan. A new namespace's ServiceAccount can appear at any moment.
+        let is_unfinished = is_new || is_unfinished(&current);
+        match result.outcome {
+            TransferOutcome::Copied if !is_unfinished && !is_merged => result = unchanged(object),
+            TransferOutcome::Exists if is_new => {
+                result = TransferResult::new(object, TransferOutcome::Copied, "")
+            }
+            _ => {}
         }
         Ok(StoredObject {
             desired: object.clone(),
@@ -264,7 +270,11 @@ impl Writer<'_> {
         if object.has_status_subresource && desired["status"].is_object() {
             let patch = json!({"status": desired["status"]});
             let response = self.write(Method::PATCH, &format!("{path}/status"), &patch).await;
-            response.and_then(ApiResponse::into_body).context("has no status")?;
+            let written = response.and_then(ApiResponse::into_body);
+            // Finished work is suspended too, so it does not run again if a newer Kubernetes rejects its status.
+            if pod_spec(desired).is_none() {
+                written.context("has no status")?;
+            }
         }
 
         let mut owners = owners_of(desired);
@@ -297,24 +307,16 @@ impl Writer<'_> {
         objects: Vec<PlannedObject>,
         timeout: Duration,
     ) -> Vec<PlannedObject> {
-        let needs_server = objects.iter().any(|planned| !required_services(&planned.object).is_empty());
-        let can_start = needs_server && has_ready_node(self.target).await;
-        let deadline = Instant::now() + if can_start { timeout } else { Duration::ZERO };
+        let deadline = Instant::now() + timeout;
 
         let mut ready = Vec::new();
         'objects: for planned in objects {
-            for service in required_services(&planned.object) {
+            let is_new = planned.result.outcome == TransferOutcome::Copied;
+            let services = if is_new { awaited_services(&planned.object) } else { Vec::new() };
+            for service in services {
                 while !is_service_ready(self.target, &service).await {
                     if Instant::now() >= deadline {
-                        let reason = format!(
-                            "would break the target, because {service} has no ready endpoint; repeat the command \
-                             once its pods run"
-                        );
-                        self.results.push(TransferResult::new(
-                            &planned.object,
-                            TransferOutcome::Waiting,
-                            reason,
-                        ));
+                        self.results.push(waiting_for(&planned.object, &service));
                         continue 'objects;
                     }
                     tokio::time::sleep(RETRY_DELAY).await;
@@ -323,6 +325,34 @@ impl Writer<'_> {
             ready.push(planned);
         }
         ready
+    }
+
+    /// Lifts the gates of the workloads whose webhooks exist, and names those that still wait.
+    async fn start_workloads(&mut self) {
+        let is_gated = |object: &StoredObject| {
+            pod_spec(&object.desired).is_some() && has_gate(&document(&object.desired), AWAITS_WEBHOOK_GATE)
+        };
+        if !self.stored.iter().any(is_gated) {
+            return;
+        }
+
+        let objects = match resume(self.target).await {
+            Ok(objects) => objects,
+            Err(error) => {
+                let pods = json!({"kind": "Pod", "metadata": {"name": "*"}});
+                let reason = format!("may still wait for their webhooks: {error:#}");
+                self.results.push(TransferResult::new(&pods, TransferOutcome::Failed, reason));
+                return;
+            }
+        };
+
+        let gated = objects.iter().filter(|object| has_gate(object, AWAITS_WEBHOOK_GATE));
+        let gated: HashSet<&str> = gated.map(|object| object.uid()).collect();
+        for object in self.stored.iter_mut().filter(|object| gated.contains(text(&object.uid))) {
+            if !object.result.detail.contains(WILL_NOT_START) {
+                object.result.add_detail(&format!("{WILL_NOT_START} until its webhooks exist"));
+            }
+        }
     }
 
     /// Returns the path of one object of each built-in kind.
@@ -378,21 +408,12 @@ impl Writer<'_> {
     }
 }
 
-/// Removes the fields from `patch` for which `existing` has a value.
-fn remove_present_fields(patch: &mut Value, existing: &Value) {
-    let Value::Object(fields) = patch else { return };
-    fields.retain(|name, value| {
-        remove_present_fields(value, &existing[name]);
-        existing[name].is_null() || value.as_object().is_some_and(|rest| !rest.is_empty())
-    });
-}
-
 /// Returns true if the message `problem` names a webhook or the API of `object`.
 fn is_cause_of(object: &Value, problem: &str) -> bool {
     let api_version = format!(" {}/{} ", str_at(object, "spec.group"), str_at(object, "spec.version"));
     let is_named = |webhook: &Value| problem.contains(&format!("webhook {}", webhook["name"]));
     (built_in_kind(object) == "APIService" && problem.contains(&api_version))
-        || admission_webhooks(object).iter().any(is_named)
+        || admission_webhooks(&document(object)).iter().any(is_named)
 }
 
 /// Returns the `managedFields` of the original, and those that others have added to the `current` copy since.

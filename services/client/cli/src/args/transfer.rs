@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::Args;
 
 use super::parse_duration;
-use super::{Changes, ClusterOperand, ConfirmArgs, OutputArgs, Reads};
+use super::{Changes, ClusterOperand, ConfirmArgs, ConsentArgs, OutputArgs, Reads};
 
 #[derive(Debug, Args)]
 pub struct ImportArgs {
@@ -50,6 +50,8 @@ pub struct TransferArgs {
     /// Time to wait for the pods that serve webhooks and aggregated APIs, if the target has nodes
     #[arg(long, default_value = "2m", value_name = "TIME", value_parser = parse_duration)]
     pub timeout: Duration,
+    #[command(flatten)]
+    pub consent: ConsentArgs,
     #[command(flatten)]
     pub confirm: ConfirmArgs,
     #[command(flatten)]

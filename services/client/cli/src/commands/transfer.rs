@@ -10,7 +10,8 @@ use std::path::Path;
 use anyhow::{Context, Result, bail, ensure};
 use api_machinery::json::text;
 use client_transfer::{
-    KubernetesClient, PlanOptions, SourceObjects, TargetFacts, TransferOutcome, TransferResult, read_all,
+    Consent, KubernetesClient, PlanOptions, SourceObjects, TargetFacts, TransferOutcome, TransferResult,
+    read_all,
 };
 use fleet_model::CreateKubeconfig;
 use serde_json::{Value, json};
@@ -18,8 +19,8 @@ use serde_json::{Value, json};
 use super::FleetSession;
 use super::confirm::confirm;
 use super::input::{parse_kubernetes_yaml, read_document, unique_pairs};
-use crate::args::ClusterSelection;
 use crate::args::transfer::{ExportArgs, ExportFileArgs, ImportArgs, LoadArgs, TransferArgs};
+use crate::args::{ClusterSelection, ConsentArgs};
 use crate::output::{TableColumns, print, print_raw, print_stderr, sanitize};
 
 /// Long enough for a cluster with a million objects.
@@ -76,9 +77,15 @@ async fn transfer(
     args: TransferArgs,
 ) -> Result<()> {
     let output = args.output_args.output;
-    let options =
-        PlanOptions { storage_classes: unique_pairs(args.storage_class)?.into_iter().collect(), ..options };
-    let plan = client_transfer::plan(source.objects, &TargetFacts::read(target).await?, &options)?;
+    let ConsentArgs { run_jobs, share_volumes, replace_lost_volumes } = args.consent;
+    let options = PlanOptions {
+        storage_classes: unique_pairs(args.storage_class)?.into_iter().collect(),
+        consent: Consent { run_jobs, share_volumes, replace_lost_volumes, ..Consent::default() },
+        ..options
+    };
+
+    let facts = TargetFacts::read(target, &source.objects).await?;
+    let plan = client_transfer::plan(source.objects, &facts, &options)?;
     let expected = [source.failures.clone(), plan.results()].concat();
     let findings: Vec<TransferResult> =
         expected.iter().filter(|result| !result.detail.is_empty()).cloned().collect();
@@ -116,7 +123,13 @@ async fn transfer(
         bail!("the target does not work: {}", sanitize(&report.problems.join("; ")));
     }
     print_stderr("The target accepts writes and serves discovery.");
-    outcome
+
+    outcome?;
+    ensure!(
+        results.iter().all(|result| result.outcome != TransferOutcome::Waiting),
+        "the copy is incomplete; repeat the command once the servers of the waiting objects run"
+    );
+    Ok(())
 }
 
 pub(super) async fn export(fleet: &FleetSession, args: ExportArgs) -> Result<()> {
@@ -150,6 +163,10 @@ pub fn write_export(objects: Vec<Value>, revision: u64, args: &ExportFileArgs) -
     }
 
     print_stderr(&format!("Exported revision {revision}. The export contains the cluster's Secrets."));
+    print_stderr(
+        "The cluster's access entries, its Pod Security default, its other settings and its node pools are not \
+         objects, and stay behind. Set them up in the target.",
+    );
     summarize(&results)
 }
 
@@ -166,7 +183,7 @@ fn print_details(results: &[TransferResult]) {
     }
 }
 
-/// Prints the number of objects with each outcome, and fails if any has failed or is waiting.
+/// Prints the number of objects with each outcome, and fails if any has failed.
 fn summarize(results: &[TransferResult]) -> Result<()> {
     use TransferOutcome::{Copied, Exists, Failed, Generated, Skipped, Waiting};
     let [copied, existing, generated, skipped, waiting, failed] =
@@ -178,10 +195,6 @@ fn summarize(results: &[TransferResult]) -> Result<()> {
     ));
 
     ensure!(failed == 0, "the copy is incomplete; correct the failures, and repeat the command");
-    ensure!(
-        waiting == 0,
-        "the copy is incomplete; repeat the command once the servers of the waiting objects run"
-    );
     Ok(())
 }
 
