@@ -7,6 +7,7 @@ import {
   answerDiscard,
   button,
   card,
+  checkbox,
   choose,
   dismissToasts,
   field,
@@ -265,6 +266,47 @@ await runArea(({ page, apply, kubectl, open, sidebar, expectResponse, inNarrowWi
           );
         await page.setViewportSize(WIDE);
         await page.unrouteAll();
+      },
+    ],
+    [
+      "a snapshot is restored to a new claim, with consent if it is not from one moment",
+      async () => {
+        // The cluster has no node pool, so it has neither the snapshot API nor a controller for it.
+        const group = "snapshot.storage.k8s.io";
+        const type = `volumesnapshots.${group}`;
+        const schema = { openAPIV3Schema: { type: "object", "x-kubernetes-preserve-unknown-fields": true } };
+        apply({
+          apiVersion: "apiextensions.k8s.io/v1",
+          kind: "CustomResourceDefinition",
+          metadata: { name: type, annotations: { "api-approved.kubernetes.io": "unapproved" } },
+          spec: {
+            group,
+            scope: "Namespaced",
+            names: { kind: "VolumeSnapshot", plural: "volumesnapshots" },
+            versions: [{ name: "v1", served: true, storage: true, schema }],
+          },
+        });
+        kubectl("wait", `crd/${type}`, "--for=condition=Established");
+        apply({
+          apiVersion: `${group}/v1`,
+          kind: "VolumeSnapshot",
+          metadata: { name: "monday", labels: { "disk.roadstead.dev/consistency": "separate" } },
+          spec: { source: { persistentVolumeClaimName: "data-postgres-0" } },
+          status: { readyToUse: true, restoreSize: "2Gi" },
+        });
+
+        await open(`/resources/${type}/default/monday`);
+        await button(heading, "Restore to a new claim").click();
+        assert(await button(page, "Create claim").isDisabled());
+        await checkbox(page, "Use it although it is not from one moment").click();
+        await checkPage("claim-from-snapshot");
+        await submitDialog(page, "Create claim");
+        await heading.getByText("data-postgres-0-restored", { exact: true }).waitFor();
+
+        const claim = JSON.parse(kubectl("get", "pvc/data-postgres-0-restored", "-o", "json"));
+        assert.deepEqual(claim.spec.dataSource, { apiGroup: group, kind: "VolumeSnapshot", name: "monday" });
+        assert.equal(claim.spec.resources.requests.storage, "2Gi");
+        assert.equal(claim.metadata.annotations["disk.roadstead.dev/allow-inconsistent"], "true");
       },
     ],
     [

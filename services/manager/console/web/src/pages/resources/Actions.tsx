@@ -19,6 +19,7 @@ import { ConfirmDialog, FormDialog, type Review, showErrorToast, showToast } fro
 import { Collection } from "../cluster/Collection";
 import { useCluster } from "../cluster/context";
 import { useLinks } from "../cluster/links";
+import { ClaimFromSnapshot } from "./ClaimFromSnapshot";
 import { DrainEffects } from "./Drain";
 import { shorten } from "./facts";
 import type { ObjectProps } from "./views";
@@ -56,6 +57,8 @@ export function Actions({ onDrain, ...props }: ObjectProps & { onDrain: (() => v
   const rollsOut = ROLLED_OUT.includes(resource.id) && canPatch && !object.spec?.paused;
   const revisions = resource.id === "deployments.apps" ? "replicasets" : "controllerrevisions";
   const isNode = resource.id === "nodes" && canPatch;
+  const isSnapshot = resource.id === "volumesnapshots.snapshot.storage.k8s.io";
+  const isRestorable = isSnapshot && object.status?.readyToUse === true;
   return (
     <>
       {resource.subresources.includes("scale") && can("patch", resource.group, `${resource.plural}/scale`) && (
@@ -65,6 +68,7 @@ export function Actions({ onDrain, ...props }: ObjectProps & { onDrain: (() => v
       {rollsOut && can("list", "apps", revisions) && <RollBack {...props} revisions={revisions} />}
       {[...ROLLED_OUT, "pods"].includes(resource.id) && can("create", "", "services") && <Expose {...props} />}
       {resource.id === "cronjobs.batch" && <CronJobActions {...props} />}
+      {isRestorable && can("create", "", "persistentvolumeclaims") && <ClaimFromSnapshot {...props} />}
       {isNode && onDrain && <Cordon {...props} />}
       {isNode && onDrain && can("create", "", "pods/eviction") && (
         <ConfirmDialog
