@@ -271,7 +271,7 @@ await runArea(({ page, apply, kubectl, open, sidebar, expectResponse, inNarrowWi
     [
       "a snapshot is restored to a new claim, with consent if it is not from one moment",
       async () => {
-        // The cluster has no node pool, so it has neither the snapshot API nor a controller for it.
+        // The claim has no volume, so the test writes the status. Only a node pool would bring the snapshot API.
         const group = "snapshot.storage.k8s.io";
         const type = `volumesnapshots.${group}`;
         const schema = { openAPIV3Schema: { type: "object", "x-kubernetes-preserve-unknown-fields": true } };
@@ -283,7 +283,7 @@ await runArea(({ page, apply, kubectl, open, sidebar, expectResponse, inNarrowWi
             group,
             scope: "Namespaced",
             names: { kind: "VolumeSnapshot", plural: "volumesnapshots" },
-            versions: [{ name: "v1", served: true, storage: true, schema }],
+            versions: [{ name: "v1", served: true, storage: true, schema, subresources: { status: {} } }],
           },
         });
         kubectl("wait", `crd/${type}`, "--for=condition=Established");
@@ -292,8 +292,9 @@ await runArea(({ page, apply, kubectl, open, sidebar, expectResponse, inNarrowWi
           kind: "VolumeSnapshot",
           metadata: { name: "monday", labels: { "disk.roadstead.dev/consistency": "separate" } },
           spec: { source: { persistentVolumeClaimName: "data-postgres-0" } },
-          status: { readyToUse: true, restoreSize: "2Gi" },
         });
+        const ready = JSON.stringify({ status: { readyToUse: true, restoreSize: "2Gi" } });
+        kubectl("patch", `${type}/monday`, "--subresource=status", "--type=merge", "-p", ready);
 
         await open(`/resources/${type}/default/monday`);
         await button(heading, "Restore to a new claim").click();

@@ -42,7 +42,7 @@ pub(super) fn predates(claim: &Document, class: &Document) -> bool {
 
 /// Returns true if the claim's first contents come from a data source. A claim that replaces a lost one keeps the fields,
 /// which are immutable, but starts empty.
-fn uses_data_source(claim: &Document) -> bool {
+pub(super) fn uses_data_source(claim: &Document) -> bool {
     let has_source = claim.get("spec.dataSource").is_some() || claim.get("spec.dataSourceRef").is_some();
     has_source && claim.annotation(IGNORE_DATA_SOURCE_ANNOTATION).is_none()
 }

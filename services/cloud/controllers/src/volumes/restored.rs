@@ -13,9 +13,10 @@ use base_ids::ClusterId;
 use cloud_interface::{ClientToken, ResourceKind, VolumeSpec};
 use uuid::Uuid;
 
-use super::claims::{FILE_SYSTEMS, FS_TYPE, NewVolume, parameters_of, provisioning_failed};
+use super::claims::{FILE_SYSTEMS, FS_TYPE, NewVolume, parameters_of};
 use super::objects::{bytes_at, str_at};
 use super::resources::{fields_of, resting_spec};
+use super::snapshots::require_block_mode;
 use super::{JobProgress, JobResult, StorageError, VolumeController, VolumeKey};
 use crate::ledger::{LedgerEntry, LedgerPhase, LedgerResource};
 
@@ -78,11 +79,8 @@ impl VolumeController {
             }
             intent => {
                 let Some(source) = self.source_of(claim)? else { return Ok(JobProgress::Waiting) };
-                // The node's kernel would otherwise mount a file system that a pod has forged.
-                if source.is_block && str_at(claim, "spec.volumeMode") != "Block" {
-                    return Err(provisioning_failed(
-                        "the snapshot of a Block volume can only be restored as a Block volume",
-                    ));
+                if source.is_block {
+                    require_block_mode(claim)?;
                 }
 
                 let size_bytes = bytes_at(claim, "spec.resources.requests.storage").max(source.size_bytes);

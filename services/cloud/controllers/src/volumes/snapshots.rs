@@ -12,7 +12,7 @@ use cloud_interface::{ClientToken, DesiredResource, ResourceKind, ResourceState}
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::claims::provisioning_failed;
+use super::claims::{provisioning_failed, uses_data_source};
 use super::install::IS_DEFAULT_SNAPSHOT_CLASS;
 use super::objects::{
     CLAIMS, CONTENTS, FINALIZER, SNAPSHOT_CLASSES, SNAPSHOTS, VOLUMES, format_bytes, str_at,
@@ -122,6 +122,7 @@ pub(super) fn retains(content: &Document, id: &str) -> bool {
 /// Returns the name of the VolumeSnapshot in `namespace` that an unbound `claim` has as its data source.
 pub(super) fn awaited_name<'a>(claim: &'a Document, namespace: &str) -> Option<&'a str> {
     let is_waiting = claim.namespace() == namespace
+        && uses_data_source(claim)
         && str_at(claim, "spec.dataSource.kind") == "VolumeSnapshot"
         && str_at(claim, "spec.volumeName").is_empty()
         && !claim.is_deleting();
