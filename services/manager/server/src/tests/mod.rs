@@ -32,6 +32,7 @@ mod departures;
 mod dry_runs;
 mod fleet_key;
 mod fleet_sso;
+mod fork_steps;
 mod forks;
 mod full_storage;
 mod health;
