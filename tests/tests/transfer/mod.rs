@@ -5,6 +5,7 @@
 mod bucket;
 mod eks;
 mod failures;
+mod holds;
 mod round_trip;
 pub(crate) mod stock;
 
@@ -29,7 +30,11 @@ struct TransferReport(Vec<Value>);
 impl TransferReport {
     /// Runs `command` with JSON output. Fails unless it exits with code 0.
     fn of(command: &mut Command) -> Result<TransferReport> {
-        let output = command.args(["--yes", "-o", "json"]).output()?;
+        if !command.get_args().any(|argument| argument == "--dry-run") {
+            command.arg("--yes");
+        }
+
+        let output = command.args(["-o", "json"]).output()?;
         let stdout = String::from_utf8(output.stdout)?;
         ensure!(output.status.success(), "{command:?}: {}{stdout}", String::from_utf8_lossy(&output.stderr));
 

@@ -160,6 +160,12 @@ fn check_application(kubeconfig: &Path, expected: &BTreeSet<String>, revision: u
     let stateful_set = get(&kubectl, "-n shop statefulset db")?;
     let container = &stateful_set["spec"]["template"]["spec"]["containers"][0];
     ensure!(container["args"] == json!([format!("--size={revision}")]), "{stateful_set}");
+
+    // The data is not copied, so the database stays held after the upgrade.
+    let gates = &stateful_set["spec"]["template"]["spec"]["schedulingGates"];
+    ensure!(*gates == json!([{"name": "roadstead.dev/empty-volume"}]), "{stateful_set}");
+    ensure!(stateful_set["metadata"]["labels"]["roadstead.dev/held"] == "gated", "{stateful_set}");
+    kubectl.wait_for_output("-n shop get pvc data-db-0 -o jsonpath={.status.phase}", "Lost", TIMEOUT)?;
     Ok(())
 }
 

@@ -21,6 +21,7 @@
 //! `client-transfer`).
 
 pub mod blocked;
+mod claims;
 mod kind;
 mod locks;
 mod marks;
@@ -34,6 +35,7 @@ mod tokens;
 mod webhooks;
 mod work;
 
+pub use claims::{IGNORE_DATA_SOURCE_ANNOTATION, ORIGINAL_VOLUME_ANNOTATION};
 pub use kind::{Consent, CopyKind, CopyRules};
 pub use locks::{LEADER_ANNOTATION, ReleasedLock, declared_lease, is_temporary_hook, release_lock};
 pub use marks::{

@@ -117,8 +117,10 @@ impl ResumePlan {
 
         for (object, controller) in outdated {
             let observed = controller.get_i64("status.observedGeneration").unwrap_or_default();
-            let would_return = observed < controller.generation()
-                || (object.kind() == "Pod" && with_old_revision.contains(controller.uid()));
+            // A Job or a CronJob does not report the generation that it has observed.
+            let is_behind = observed < controller.generation() && !controller.kind().ends_with("Job");
+            let would_return =
+                is_behind || (object.kind() == "Pod" && with_old_revision.contains(controller.uid()));
             if would_return {
                 self.is_waiting = true;
             } else {

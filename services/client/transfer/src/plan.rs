@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, HashSet};
 
 use anyhow::Result;
 use api_copy::blocked::{BlockReason, Cause};
-use api_copy::{Consent, CopyKind, EMPTY_VOLUME_GATE, SHARED_VOLUME_GATE, has_gate, is_token_secret};
+use api_copy::{
+    AWAITS_WEBHOOK_GATE, Consent, CopyKind, EMPTY_VOLUME_GATE, SHARED_VOLUME_GATE, has_gate, is_token_secret,
+};
 use api_machinery::json::{str_at, text};
 use serde_json::{Value, json};
 
@@ -148,13 +150,7 @@ pub fn plan(objects: Vec<Value>, target: &TargetFacts, options: &PlanOptions) ->
     plan.adapt_to(target, &options.storage_classes)?;
     hold_back(&mut plan.objects, target, kind.rules(), consent);
     plan.postpone_webhooks(target);
-    for planned in &mut plan.objects {
-        let existing = target.existing.get(&ObjectKey::of(&planned.object));
-        if existing.is_some_and(|existing| !is_changed(&planned.object, existing)) {
-            planned.result = unchanged(&planned.object);
-            planned.obstacles.retain(|cause| cause.reason == BlockReason::MissingNode);
-        }
-    }
+    plan.mark_existing(target);
 
     let blocked = find_blocked(&plan.objects, target);
     name_blocked(&mut plan.objects, &blocked);
@@ -208,6 +204,25 @@ impl TransferPlan {
             self.objects.push(planned);
         }
         Ok(())
+    }
+
+    /// Gives the objects that the target has already their result.
+    fn mark_existing(&mut self, target: &TargetFacts) {
+        for planned in &mut self.objects {
+            let Some(existing) = target.existing.get(&ObjectKey::of(&planned.object)) else { continue };
+            if is_changed(&planned.object, existing) {
+                continue;
+            }
+
+            planned.result = unchanged(&planned.object);
+            if has_gate(&document(existing), AWAITS_WEBHOOK_GATE) {
+                planned.result.detail = "only loses its gate, once its webhooks exist".to_owned();
+            }
+            // The findings about a claim concern the volume of a new one.
+            if pod_spec(existing).is_none() {
+                planned.obstacles.clear();
+            }
+        }
     }
 
     /// Leaves out the new webhooks and aggregated APIs whose servers cannot start during the transfer.

@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use super::workload::Workload;
 use super::{BlockReason, Cause, ObjectName};
-use crate::{ServiceName, admission_webhooks};
+use crate::{ServiceName, admission_webhooks, matches_new_pods};
 
 /// Each webhook is compared with every workload, so their number must be bounded. Clusters have only a few that check
 /// pods and fail closed.
@@ -110,17 +110,9 @@ impl WebhookIndex {
 
 /// Returns `None` unless the webhook is certain to be called for new pods, and fails closed.
 fn read_webhook(webhook: &Value) -> Option<PodWebhook> {
-    let checks_new_pods = |rule: &Value| {
-        let lists =
-            |field: &str, names: &[&str]| items(&rule[field]).iter().any(|item| names.contains(&text(item)));
-        lists("apiGroups", &["", "*"])
-            && lists("resources", &["pods", "*", "*/*"])
-            && lists("operations", &["CREATE", "*"])
-            && rule["scope"] != "Cluster"
-    };
     if webhook["failurePolicy"] == "Ignore"
         || !items(&webhook["matchConditions"]).is_empty()
-        || !items(&webhook["rules"]).iter().any(checks_new_pods)
+        || !matches_new_pods(&webhook["rules"])
     {
         return None;
     }

@@ -9,8 +9,8 @@ use serde_json::Value;
 
 use super::{BlockReason, CLAIMS, Cause, ObjectName};
 use crate::{
-    AWAITS_WEBHOOK_GATE, EMPTY_VOLUME_GATE, SUSPENDED_LABEL, built_in_kind, has_finished, is_active,
-    pod_spec_path,
+    AWAITS_WEBHOOK_GATE, EMPTY_VOLUME_GATE, Hold, SHARED_VOLUME_GATE, SUSPENDED_LABEL, built_in_kind,
+    has_finished, is_active, pod_spec_path,
 };
 
 /// A pod, or an object that creates pods.
@@ -93,8 +93,8 @@ impl Workload {
 
         let holds = holds(object, spec);
         let replicas = object.get_i64("spec.replicas").unwrap_or(1);
-        let is_wanted =
-            is_active(object) || (object.label(SUSPENDED_LABEL).is_some() && !object.is_deleting());
+        let is_held = object.label(SUSPENDED_LABEL).is_some() || Hold::of(object) == Some(Hold::Gated);
+        let is_wanted = is_active(object) || (is_held && !object.is_deleting());
         let is_due = is_wanted && replicas > 0 && !has_finished(object) && !is_replica && !is_running;
 
         let templates = object.get_array("spec.volumeClaimTemplates").iter();
@@ -129,6 +129,12 @@ fn holds(object: &Document, spec: &Value) -> Vec<Cause> {
         holds.push(Cause::new(
             BlockReason::Gated,
             "Its pods are held back, because they would start on an empty volume.",
+        ));
+    }
+    if has_gate(SHARED_VOLUME_GATE) {
+        holds.push(Cause::new(
+            BlockReason::Gated,
+            "Its pods are held back, because another cluster uses their storage.",
         ));
     }
     if has_gate(AWAITS_WEBHOOK_GATE) {

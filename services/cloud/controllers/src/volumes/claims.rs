@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use api_helpers::claims::IGNORE_DATA_SOURCE_ANNOTATION;
+use api_copy::IGNORE_DATA_SOURCE_ANNOTATION;
 use api_machinery::Document;
 use api_reconcile::EventText;
 use cloud_interface::{ClientToken, DesiredResource, ResourceState, VolumeSpec};
@@ -125,7 +125,10 @@ impl VolumeController {
         // A data source of another group belongs to a volume populator.
         let has_populator =
             uses_data_source(claim) && !source_group.is_empty() && source_group != SNAPSHOT_GROUP;
+        // The binder takes such a claim for Lost, and would not bind the new volume.
+        let is_lost = claim.annotation("pv.kubernetes.io/bind-completed").is_some();
         if has_populator
+            || is_lost
             || (selected.is_none() && str_at(&class, "volumeBindingMode") == "WaitForFirstConsumer")
         {
             return Ok(JobProgress::Done);

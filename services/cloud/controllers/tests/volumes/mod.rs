@@ -545,8 +545,7 @@ async fn a_claim_that_replaces_a_lost_one_does_not_wait_for_its_data_source() {
         assert!(cluster.api.read(&VOLUMES, "", &volume).is_none(), "{kind}");
 
         edit(&cluster, &CLAIMS, "data", |claim| {
-            claim["metadata"]["annotations"][api_helpers::claims::IGNORE_DATA_SOURCE_ANNOTATION] =
-                json!("true");
+            claim["metadata"]["annotations"][api_copy::IGNORE_DATA_SOURCE_ANNOTATION] = json!("true");
         });
         run_for(&cluster, 60).await;
         assert!(cluster.api.read(&VOLUMES, "", &volume).is_some(), "{kind}");

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use api_helpers::claims::ORIGINAL_VOLUME_ANNOTATION;
+use api_copy::ORIGINAL_VOLUME_ANNOTATION;
 use api_machinery::{Document, FieldPath, Quantity};
 use serde_json::{Value, json};
 

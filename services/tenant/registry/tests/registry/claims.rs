@@ -1,6 +1,6 @@
 //! Tests the claims that a restore or a fork has given another volume.
 
-use api_helpers::claims::ORIGINAL_VOLUME_ANNOTATION;
+use api_copy::ORIGINAL_VOLUME_ANNOTATION;
 use serde_json::{Value, json};
 use tenant_client::PatchRequest;
 

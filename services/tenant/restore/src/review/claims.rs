@@ -4,7 +4,7 @@
 //! its volume, for which the API server also accepts the original one.
 
 use api_copy::Hold;
-use api_helpers::claims::{IGNORE_DATA_SOURCE_ANNOTATION, ORIGINAL_VOLUME_ANNOTATION};
+use api_copy::{IGNORE_DATA_SOURCE_ANNOTATION, ORIGINAL_VOLUME_ANNOTATION};
 use api_machinery::{Document, Quantity};
 use serde_json::json;
 use store_mvcc::StoreKey;

@@ -13,6 +13,7 @@ mod tests;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use api_copy::IGNORE_DATA_SOURCE_ANNOTATION;
 use api_machinery::Object;
 use api_reconcile::{ReconcileAction, ReconcilePlan};
 use serde_json::{Value, json};
@@ -186,6 +187,7 @@ fn provision(cache: &InformerCache, mut claim: ObjectDraft<'_>) -> Vec<Reconcile
 fn unsupported_reason(claim: &ObjectDraft<'_>, class: &ObjectDraft<'_>) -> Option<&'static str> {
     let has_field = |path: &str| claim.get(path).is_some_and(Value::is_object);
     let is_shared = |mode: &Value| mode == "ReadWriteMany" || mode == "ReadOnlyMany";
+    let has_source = has_field("spec.dataSource") || has_field("spec.dataSourceRef");
     let checks = [
         (
             class.text("volumeBindingMode") != "WaitForFirstConsumer",
@@ -197,7 +199,10 @@ fn unsupported_reason(claim: &ObjectDraft<'_>, class: &ObjectDraft<'_>) -> Optio
         ),
         (claim.text("spec.volumeMode") == "Block", "volumeMode Block is not supported"),
         (has_field("spec.selector"), "a selector is not supported"),
-        (has_field("spec.dataSource") || has_field("spec.dataSourceRef"), "a data source is not supported"),
+        (
+            has_source && claim.annotation(IGNORE_DATA_SOURCE_ANNOTATION).is_none(),
+            "a data source is not supported",
+        ),
         (
             !claim.text("spec.volumeAttributesClassName").is_empty(),
             "a VolumeAttributesClass is not supported",

@@ -52,6 +52,14 @@ fn provisions_supported_claim_once() {
         (json!({}), &*format!("create persistentvolumes {VOLUME}"), "ProvisioningSucceeded"),
         (json!({"spec": {"accessModes": ["ReadWriteMany"]}}), "", "only ReadWriteOnce"),
         (json!({"spec": {"dataSource": {"name": "x"}}}), "", "a data source is not supported"),
+        (
+            json!({
+                "metadata": {"annotations": {IGNORE_DATA_SOURCE_ANNOTATION: "true"}},
+                "spec": {"dataSource": {"name": "x"}},
+            }),
+            &*format!("create persistentvolumes {VOLUME}"),
+            "ProvisioningSucceeded",
+        ),
         (json!({"spec": {"storageClassName": "another"}}), "", ""),
         (
             json!({"metadata": {"annotations": {SELECTED_NODE: "gone"}}}),

@@ -6,5 +6,5 @@
 /// manifest with it still applies.
 pub const ORIGINAL_VOLUME_ANNOTATION: &str = "disk.roadstead.dev/original-volume-name";
 
-/// A claim with this annotation gets an empty cloud volume, although it has a data source. The value is `true`.
+/// A claim with this annotation gets an empty cloud or `local-path` volume, although it has a data source. The value is `true`.
 pub const IGNORE_DATA_SOURCE_ANNOTATION: &str = "disk.roadstead.dev/ignore-data-source";
