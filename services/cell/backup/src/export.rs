@@ -43,6 +43,8 @@ pub enum ExportError {
 pub(crate) async fn api_objects(state: RestoredState) -> Result<BackedUpObjects, ExportError> {
     // `tenant_restore::is_viewable` would also drop the aggregated APIServices, which an export needs.
     let mut entries = state.entries;
+    let leases = tenant_restore::declared_leases(&entries);
+    entries.extend(leases.into_iter().map(|lease| (lease.key.clone(), lease)));
     entries.retain(|key, _| !tenant_restore::is_internal(&key.collection));
 
     let space = KeySpace::from_entries(KeySpaceLimits::DEFAULT, state.at.revision, entries.clone());

@@ -2,11 +2,17 @@
 //!
 //! Not here: what is done with the state (`restore`, `recover`, `view`).
 
+use std::sync::Arc;
+
+use base_fair_cpu::without_permit;
 use base_ids::ClusterId;
 use futures::future::BoxFuture;
 use store_backup::{BackupError, BackupStore, RestorePoint, RestoredState};
+use store_mvcc::KeySpace;
+use tenant_restore::DeletedNamespaces;
 
 use crate::jobs::Job;
+use crate::restore::RestoreKind;
 use crate::{BackupService, OpenCluster, RestoreError};
 
 impl BackupService {
@@ -61,5 +67,39 @@ impl BackupService {
             }
         }
         self.run_job(job, move |store| store.read(id, point)).await
+    }
+
+    /// Removes from the state of a restore the permissions that were revoked before their namespace was deleted. The
+    /// restore brings back such a namespace with its roles and bindings. `space` is the cluster's present state.
+    pub(crate) async fn without_revoked_rbac(
+        &self,
+        job: &Job,
+        kind: &RestoreKind,
+        space: Arc<KeySpace>,
+        mut state: RestoredState,
+    ) -> Result<RestoredState, RestoreError> {
+        if !matches!(kind, RestoreKind::Restore { with_rbac: false }) {
+            return Ok(state);
+        }
+
+        let id = job.cluster;
+        let update = move |store: &BackupStore| -> Result<RestoredState, BackupError> {
+            let current = without_permit(|| space.entries());
+            let Some(mut namespaces) = DeletedNamespaces::find(&state.entries, &current) else {
+                return Ok(state);
+            };
+
+            if let Some(log) = store.log(id)? {
+                for (generation, _) in
+                    log.generations().into_iter().skip_while(|(id, _)| *id != state.generation)
+                {
+                    log.replay(generation, |_, key, entry| namespaces.apply(&key, entry))?;
+                    namespaces.end_generation();
+                }
+            }
+            namespaces.update_rbac(&mut state.entries);
+            Ok(state)
+        };
+        self.run_job(job, update).await
     }
 }

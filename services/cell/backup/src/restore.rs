@@ -489,6 +489,10 @@ async fn apply(
     mut job: RestoreJob,
     past_state: RestoredState,
 ) -> Result<RestoreJob, RestoreError> {
+    let step = job.kind.job(hosted, job.has_begun());
+    let space = hosted.group().space().clone();
+    let past_state = backups.without_revoked_rbac(&step, &job.kind, space, past_state).await?;
+
     let _closed = hosted.backup().gate.close(&job).await?;
     let past_state = Arc::new(past_state);
     let mut attempts = 0;

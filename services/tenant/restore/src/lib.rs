@@ -2,7 +2,8 @@
 //!
 //! [`restore`], [`fork`] and [`undelete`] compare past and current entries and return ordinary puts and
 //! deletes. Revisions therefore keep increasing, and watchers see a restore as normal changes. A partly
-//! applied plan is completed by planning again, if no [`RestorePlan::inseparable`] writes were split. Start with `rules`, which defines how each kind is treated.
+//! applied plan is completed by planning again, if no [`RestorePlan::inseparable`] writes were split. The rules that imports and loads obey too
+//! are in `api-copy`. Start with `rules`, which defines how each kind is treated.
 //! `review` then compares the outcome with the world outside the objects, repairs it, and adds the plan's warnings.
 //!
 //! [`plan_undo`] reverses one change with an ordinary request, and [`DeletionTracker`] finds where a deletion began.
@@ -14,6 +15,7 @@
 
 mod blocked;
 mod deletions;
+mod namespaces;
 mod pools;
 mod review;
 mod rules;
@@ -25,8 +27,9 @@ mod undo;
 mod warnings;
 
 use std::collections::{BTreeSet, HashMap, HashSet};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
+use api_kinds::kinds;
 use api_machinery::{Document, Object};
 use base_fair_cpu::pace;
 use jiff::Timestamp;
@@ -35,12 +38,13 @@ use store_mvcc::{
 };
 
 pub use deletions::{DeletionStart, DeletionTracker};
+pub use namespaces::DeletedNamespaces;
 pub use pools::{PlannedPool, PoolPlan, PoolTemplate, plan_pools};
 pub use review::{
     DeletedVolumeSearch, OtherPoint, PlannedSnapshot, PlannedVolume, SnapshotError, choose_earlier_snapshots,
     storage_bytes,
 };
-pub use rules::{is_backed_up, is_essential, is_internal, is_viewable};
+pub use rules::{declared_leases, is_backed_up, is_essential, is_internal, is_viewable};
 pub use undelete::{
     UndeleteError, check_undelete, finish_undelete, is_live, object_key, resource_of, undelete,
 };
@@ -54,7 +58,7 @@ use warnings::WarningSet;
 /// The user's choices for a restore, fork or undelete.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct RestoreOptions {
-    /// Makes [`restore`] include roles and bindings. A fork and an undelete always include theirs.
+    /// Makes [`restore`] include all roles and bindings. A fork and an undelete always include theirs.
     pub with_rbac: bool,
     /// Lets the claims whose data is gone start on new, empty volumes.
     pub replace_lost_volumes: bool,
@@ -127,8 +131,9 @@ impl RestorePlan {
 /// Plans the writes that return a cluster from its `current` state to its own `past` state.
 ///
 /// Roles and bindings are only restored if `with_rbac` is set, so that restoring a ConfigMap does not bring
-/// back a revoked permission. Nodes, leases, events, keys and token Secrets are not restored. The allocations
-/// of restored Services are rebuilt, with `now` as their creation time.
+/// back a revoked permission. Without it, a deleted namespace still gets its own, so first pass `past` through
+/// [`DeletedNamespaces`]. Keys and runtime state are not restored, and a deleted token Secret gets a new token. The
+/// allocations of restored Services are rebuilt, with `now` as their creation time.
 pub fn restore(current: &EntryMap, past: &EntryMap, options: RestoreOptions, now: Timestamp) -> RestorePlan {
     restore_before_deletions(current, past, &BTreeSet::new(), options, now)
 }
@@ -162,13 +167,18 @@ fn desired_state(current: &EntryMap, past: &EntryMap, with_rbac: bool, now: Time
     let mut desired = current.clone();
     desired.retain(|key, entry| {
         pace();
-        is_preserved(entry) && namespace_of(key).is_none_or(|namespace| past.contains_key(&namespace))
+        is_preserved(entry)
+            && namespace_of(key).is_none_or(|namespace| past.contains_key(&namespace))
+            && !undelete::parent_keys(key)
+                .any(|parent| current.contains_key(&parent) && !past.contains_key(&parent))
     });
 
+    let returning = namespaces::deleted_since(past, current);
     let mut rbac_withheld = 0;
     for (key, entry) in past {
         pace();
-        if rules::classify(entry) == RestoreClass::Rbac && !with_rbac {
+        let is_returning = || namespace_of(key).is_some_and(|namespace| returning.contains(&namespace));
+        if !with_rbac && rules::is_rbac(&key.collection) && !is_returning() {
             rbac_withheld +=
                 usize::from(current.get(key).is_none_or(|now| now.value.body != entry.value.body));
         } else if !desired.contains_key(key) {
@@ -294,7 +304,18 @@ fn parse_document(entry: &StoredEntry) -> Option<Document> {
     let object = parse_object(entry)?;
     let mut document = object.to_document().ok()?;
     document.set("apiVersion", &*object.header.api_version);
+    if let Some(kind) = built_in_kind(&entry.key.collection) {
+        document.set("kind", kind);
+    }
     Some(document)
+}
+
+/// Returns the kind of a collection's objects, which are stored without it. Returns `None` for a custom resource.
+fn built_in_kind(collection: &str) -> Option<&'static str> {
+    static KINDS: LazyLock<HashMap<&'static str, &'static str>> = LazyLock::new(|| {
+        kinds().resources().iter().map(|info| (&*info.collection, &*info.gvk.kind)).collect()
+    });
+    KINDS.get(collection).copied()
 }
 
 fn entry_from(key: &StoreKey, object: &Document) -> Arc<StoredEntry> {

@@ -2,18 +2,20 @@
 
 use std::sync::Arc;
 
+use api_copy::{is_token_secret, protect_source, renew_token, runtime_state_test};
 use api_machinery::Document;
 use serde_json::json;
-use store_mvcc::{StoreKey, StoredEntry};
+use store_mvcc::{EntryMap, StoreKey, StoredEntry};
+use tenant_registry::DECLARED_LEASES;
 use uuid::Uuid;
 
-use crate::{entry_from, parse_document, parse_object};
+use crate::{built_in_kind, entries_of, entry_from, new_entry, parse_document, parse_object};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RestoreClass {
     /// Describes external state or the cluster's identity, so it is never restored.
     KeepCurrent,
-    /// A Secret that grants access to the cluster. Deleting it revoked that access.
+    /// A Secret with a ServiceAccount's token. Deleting it revoked that token, so it comes back with a new one.
     Token,
     Rbac,
     Pod,
@@ -25,7 +27,7 @@ pub(crate) enum RestoreClass {
 /// Returns true if a collection is included in backups. That includes the internal collections, such as the
 /// private keys, the quota and the cloud ledger: a restore or fork ignores them, but the recovery of a lost
 /// cluster needs them. Leases and the wake time are left out, because old ones are useless and their writes
-/// would keep an idle cluster's backup busy.
+/// would keep an idle cluster's backup busy. Those of a manifest come back from [`declared_leases`].
 pub fn is_backed_up(collection: &str) -> bool {
     !matches!(collection, "leases" | "_idle")
 }
@@ -33,7 +35,17 @@ pub fn is_backed_up(collection: &str) -> bool {
 /// Returns true for the backed-up collections whose changes must not wait for a regular flush: the private keys, the
 /// cloud ledger and the control plane's other records. No client could write them again after a recovery.
 pub fn is_essential(collection: &str) -> bool {
-    is_internal(collection) && is_backed_up(collection) && collection != "_nodeports"
+    is_internal(collection)
+        && is_backed_up(collection)
+        && !matches!(collection, "_nodeports" | DECLARED_LEASES)
+}
+
+/// Returns the Leases that manifests have declared in a backed-up state, without their holders.
+pub fn declared_leases(entries: &EntryMap) -> Vec<Arc<StoredEntry>> {
+    let records = entries_of(entries, DECLARED_LEASES);
+    records
+        .map(|record| new_entry(StoreKey::new("leases", record.key.name.clone()), record.value.clone()))
+        .collect()
 }
 
 /// Returns true for the collections that the API does not expose.
@@ -48,39 +60,40 @@ pub fn is_viewable(entry: &StoredEntry) -> bool {
 }
 
 pub(crate) fn classify(entry: &StoredEntry) -> RestoreClass {
-    let name = &*entry.key.name;
     match &*entry.key.collection {
         "_nodeports" => RestoreClass::Allocation,
-        "ipaddresses" if field_is_one_of(entry, "spec.parentRef.resource", &["services"]) => {
-            RestoreClass::Allocation
-        }
+        "ipaddresses" if is_runtime_state(entry) => RestoreClass::Allocation,
         collection if is_internal(collection) || !is_backed_up(collection) => RestoreClass::KeepCurrent,
-        "nodes" | "csinodes" | "volumeattachments" | "csistoragecapacities" | "resourceslices" => {
-            RestoreClass::KeepCurrent
-        }
-        "certificatesigningrequests" | "events" | "podcertificaterequests" | "storageversionmigrations" => {
-            RestoreClass::KeepCurrent
-        }
-        "configmaps" if name.ends_with("/kube-root-ca.crt") || CA_BUNDLES.contains(&name) => {
-            RestoreClass::KeepCurrent
-        }
-        "clustertrustbundles" if name.starts_with("kubernetes.io:kube-apiserver-serving:") => {
-            RestoreClass::KeepCurrent
-        }
-        // A copy of the cluster's settings. An old one would switch the network of all nodes for a moment.
-        "configmaps" if name == "kube-system/roadstead-network" => RestoreClass::KeepCurrent,
-        "configmaps" if name == TOKEN_TRACKING => RestoreClass::KeepCurrent,
-        "secrets" if field_is_one_of(entry, "type", &TOKEN_TYPES) => RestoreClass::Token,
-        "roles" | "rolebindings" | "clusterroles" | "clusterrolebindings" => RestoreClass::Rbac,
+        collection if is_rbac(collection) => RestoreClass::Rbac,
         "pods" => RestoreClass::Pod,
+        // No controller of ours generates token Secrets, so each is hand-written, whatever its name.
+        "secrets" => match parse_document(entry) {
+            Some(secret) if is_token_secret(&secret) => RestoreClass::Token,
+            Some(secret) if api_copy::is_runtime_state(&secret) => RestoreClass::KeepCurrent,
+            _ => RestoreClass::Ordinary,
+        },
+        _ if is_runtime_state(entry) => RestoreClass::KeepCurrent,
         _ => RestoreClass::Ordinary,
     }
 }
 
-const CA_BUNDLES: [&str; 2] = ["kube-public/cluster-info", "kube-system/extension-apiserver-authentication"];
-/// The date of the cluster's creation, which a fork does not inherit.
-const TOKEN_TRACKING: &str = "kube-system/kube-apiserver-legacy-service-account-token-tracking";
-const TOKEN_TYPES: [&str; 2] = ["bootstrap.kubernetes.io/token", "kubernetes.io/service-account-token"];
+pub(crate) fn is_rbac(collection: &str) -> bool {
+    matches!(collection, "roles" | "rolebindings" | "clusterroles" | "clusterrolebindings")
+}
+
+fn is_runtime_state(entry: &StoredEntry) -> bool {
+    let collection = &*entry.key.collection;
+    let group = collection.split_once('/').map_or("", |(group, _)| group);
+    let test = runtime_state_test(group, built_in_kind(collection).unwrap_or_default());
+    test.is_some_and(|test| parse_document(entry).is_some_and(|object| test(&object)))
+}
+
+/// Returns the key of a token Secret's ServiceAccount. The token controller deletes the Secret with it.
+pub(crate) fn account_of(entry: &StoredEntry) -> Option<StoreKey> {
+    let secret = parse_document(entry).filter(is_token_secret)?;
+    let account = secret.annotation("kubernetes.io/service-account.name")?;
+    Some(StoreKey::new("serviceaccounts", format!("{}/{account}", secret.namespace())))
+}
 
 /// Returns true if a write to `key` is only correct while the entry is unchanged since planning.
 pub(crate) fn is_guarded(key: &StoreKey) -> bool {
@@ -101,7 +114,12 @@ pub(crate) fn restored_entry(
     };
 
     match classify(past) {
-        RestoreClass::KeepCurrent | RestoreClass::Token | RestoreClass::Allocation => None,
+        RestoreClass::KeepCurrent | RestoreClass::Allocation => None,
+        RestoreClass::Token if !crate::is_live(past) => None,
+        RestoreClass::Token => edited_entry(past, |secret| {
+            secret.set("metadata.uid", Uuid::new_v4().to_string());
+            renew_token(secret);
+        }),
         RestoreClass::Pod if is_controlled(past) || !crate::is_live(past) => None,
         RestoreClass::Pod => edited_entry(past, |pod| {
             pod.set("metadata.uid", uid());
@@ -128,18 +146,19 @@ pub(crate) fn restored_entry(
     }
 }
 
-/// Adapts `entry` for a fork, which must not claim the source's load balancers or delete its disks. Returns `None` to
+/// Adapts `entry` for a fork, which must not claim the source's load balancers or delete its storage. Returns `None` to
 /// leave it out. The changes that depend on other objects or on options are in `review::confinement`.
 pub(crate) fn entry_for_fork(entry: &Arc<StoredEntry>) -> Option<Arc<StoredEntry>> {
     match &*entry.key.collection {
         "services" | "ingresses" => {
             edited_entry(entry, |object| drop(object.remove("status.loadBalancer.ingress")))
         }
-        "persistentvolumes" => edited_entry(entry, |volume| {
-            volume.set("spec.persistentVolumeReclaimPolicy", "Retain");
-            remove_cloud_finalizer(volume);
-        }),
-        collection if collection.contains("volumesnapshot") => edited_entry(entry, remove_cloud_finalizer),
+        collection if collection == "persistentvolumes" || collection.contains('/') => {
+            edited_entry(entry, |object| {
+                protect_source(object);
+                remove_cloud_finalizer(object);
+            })
+        }
         _ => Some(entry.clone()),
     }
 }
@@ -158,11 +177,6 @@ pub(crate) fn is_controlled(entry: &StoredEntry) -> bool {
 fn is_aggregated(entry: &StoredEntry) -> bool {
     &*entry.key.collection == "apiservices"
         && parse_object(entry).and_then(|api_service| api_service.field("spec.service.name")).is_some()
-}
-
-fn field_is_one_of(entry: &StoredEntry, path: &str, any_of: &[&str]) -> bool {
-    let value = parse_object(entry).and_then(|object| object.field(path));
-    value.is_some_and(|value| any_of.iter().any(|candidate| value == *candidate))
 }
 
 fn edited_entry(entry: &Arc<StoredEntry>, edit: impl FnOnce(&mut Document)) -> Option<Arc<StoredEntry>> {

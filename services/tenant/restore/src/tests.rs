@@ -31,6 +31,9 @@ pub(crate) fn cluster(objects: &[(&str, Json)]) -> EntryMap {
         document.set("metadata.namespace", namespace);
         document.set("metadata.name", name);
         document.set_default("metadata.uid", uid(location));
+        if let Some((group, _)) = key.collection.split_once('/') {
+            document.set_default("apiVersion", format!("{group}/v1"));
+        }
         let (body, stamp) = document.to_stored();
         (key.clone(), new_entry(key, StoredValue { body, stamp: stamp.encode() }))
     };
@@ -83,7 +86,15 @@ fn each_kind_is_restored_deleted_and_forked_by_its_rule() {
         ("example.com/nodes x", json!({}), [true, true, true]),
         ("secrets a/x", json!({"type": "Opaque"}), [true, true, true]),
         ("secrets a/x", json!({"type": "bootstrap.kubernetes.io/token"}), [false; 3]),
-        ("secrets a/x", json!({"type": "kubernetes.io/service-account-token"}), [false; 3]),
+        ("secrets a/x", json!({"type": "kubernetes.io/service-account-token"}), [true, false, true]),
+        ("resourceslices x", json!({}), [false; 3]),
+        ("resourceslices x", json!({"metadata": {"managedFields": [{"manager": "helm"}]}}), [true; 3]),
+        ("snapshot.storage.k8s.io/volumesnapshots a/x", json!({}), [true; 3]),
+        (
+            "snapshot.storage.k8s.io/volumesnapshots a/x",
+            json!({"metadata": {"labels": {"disk.roadstead.dev/automatic-snapshot": "true"}}}),
+            [false; 3],
+        ),
         ("clusterrolebindings x", json!({}), [false, false, true]),
         ("certificatesigningrequests x", json!({}), [false; 3]),
         ("nodes x", json!({}), [false; 3]),
@@ -130,6 +141,33 @@ fn token_bound_uids_are_never_restored() {
 }
 
 #[test]
+fn a_token_secret_comes_back_without_its_token() {
+    const ACCOUNT: &str = "serviceaccounts a/ci";
+    const SECRET: &str = "secrets a/ci-token-admin";
+    let annotations = json!({"kubernetes.io/service-account.name": "ci", "kubernetes.io/service-account.uid": uid(ACCOUNT)});
+    let secret = json!({
+        "metadata": {"annotations": annotations}, "type": "kubernetes.io/service-account-token",
+        "data": {"token": "b2xk"},
+    });
+    let past = cluster(&[(ACCOUNT, json!({})), (SECRET, secret)]);
+    let current = cluster(&[]);
+
+    for plan in [
+        restore(&current, &past, DEFAULTS, NOW),
+        fork(&current, &past, DEFAULTS, NOW),
+        undelete(&current, &past, &key(ACCOUNT), DEFAULTS, NOW).unwrap(),
+    ] {
+        let secret = parse_document(&applied(current.clone(), &plan.ops)[&key(SECRET)]).unwrap();
+        assert_eq!(secret.get("data"), None);
+        assert_eq!(
+            secret.get("metadata.annotations"),
+            Some(&json!({"kubernetes.io/service-account.name": "ci"}))
+        );
+    }
+    assert_matches!(check_undelete(&current, &past, &key(SECRET)), Err(UndeleteError::ParentMissing(_)));
+}
+
+#[test]
 fn fork_drops_references_to_source_resources() {
     for (location, path, past_value, expected) in [
         ("pods a/x", "spec.nodeName", "node-1", None),
@@ -137,6 +175,7 @@ fn fork_drops_references_to_source_resources() {
         ("pods a/x", "status.phase", "Succeeded", Some("Succeeded")),
         ("services a/x", "status.loadBalancer.ingress", "192.0.2.7", None),
         ("persistentvolumes x", "spec.persistentVolumeReclaimPolicy", "Delete", Some("Retain")),
+        ("snapshot.storage.k8s.io/volumesnapshotcontents x", "spec.deletionPolicy", "Delete", Some("Retain")),
         (
             "customresourcedefinitions x",
             "spec.conversion.webhook.clientConfig.url",

@@ -1,6 +1,7 @@
 //! Restores one deleted object and the objects that were deleted with it.
 //!
-//! The only existing objects that it changes are the released volumes of the claims that come back.
+//! The only existing objects that it changes are the released volumes of the claims that come back, and the
+//! configurations of the webhooks whose servers do.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
@@ -28,7 +29,7 @@ pub enum UndeleteError {
     Terminating(StoreKey),
     #[error("the backup holds no deleted {}", describe_key(.0))]
     NotInBackup(StoreKey),
-    #[error("{} cannot be restored: tokens, nodes and objects that a controller recreates stay deleted", describe_key(.0))]
+    #[error("{} cannot be restored: join tokens, nodes and objects that a controller recreates stay deleted", describe_key(.0))]
     NotRestorable(StoreKey),
     #[error("it belongs to {}, which is deleted as well; undo that first", describe_key(.0))]
     ParentMissing(StoreKey),
@@ -85,8 +86,8 @@ pub fn is_live(entry: &StoredEntry) -> bool {
 ///
 /// # Errors
 /// `Exists` or `Terminating` if it is still in `current`, `NotInBackup` if it is not in `past`,
-/// `NotRestorable` if its kind is never restored, and `ParentMissing` if its namespace, CRD or owner is
-/// deleted too.
+/// `NotRestorable` if its kind is never restored, and `ParentMissing` if its namespace, CRD, owner or
+/// token's ServiceAccount is deleted too.
 pub fn check_undelete(current: &EntryMap, past: &EntryMap, root: &StoreKey) -> Result<(), UndeleteError> {
     match current.get(root) {
         Some(entry) if is_live(entry) => return Err(UndeleteError::Exists(root.clone())),
@@ -95,8 +96,8 @@ pub fn check_undelete(current: &EntryMap, past: &EntryMap, root: &StoreKey) -> R
     }
     let entry = past.get(root).ok_or_else(|| UndeleteError::NotInBackup(root.clone()))?;
     rules::restored_entry(entry, None).ok_or_else(|| UndeleteError::NotRestorable(root.clone()))?;
-    if let Some(missing) = parent_keys(root).find(|key| !current.get(key).is_some_and(|entry| is_live(entry)))
-    {
+    let mut parents = parent_keys(root).chain(rules::account_of(entry));
+    if let Some(missing) = parents.find(|key| !current.get(key).is_some_and(|entry| is_live(entry))) {
         return Err(UndeleteError::ParentMissing(missing));
     }
 
@@ -115,7 +116,7 @@ pub fn check_undelete(current: &EntryMap, past: &EntryMap, root: &StoreKey) -> R
     }
 }
 
-/// Plans the writes that restore `root`, everything it contained or owned, and the claims of its workloads. `past` is the
+/// Plans the writes that restore `root`, everything it contained or owned, and its claims and token Secrets. `past` is the
 /// state just before its deletion began. Call [`check_undelete`] first.
 ///
 /// # Errors
@@ -156,6 +157,7 @@ fn plan_undelete(
 ) -> (RestorePlan, Option<StoreKey>) {
     let mut deleted = with_dependents(past, root);
     deleted.extend(claims_of_workloads(past, &deleted));
+    deleted.extend(tokens_of_accounts(past, &deleted));
     let will_exist = |key: StoreKey| deleted.contains(&key) || current.contains_key(&key);
     let missing = deleted.iter().filter(|key| {
         pace();
@@ -280,6 +282,13 @@ fn claims_of_workloads<'a>(past: &'a EntryMap, keys: &BTreeSet<&StoreKey>) -> Ve
         used.contains(&*claim.key.name) || (is_of_set && is_live(claim))
     };
     entries_of(past, "persistentvolumeclaims").filter(is_needed).map(|claim| &claim.key).collect()
+}
+
+/// Returns the token Secrets of the ServiceAccounts among `keys`.
+fn tokens_of_accounts<'a>(past: &'a EntryMap, keys: &BTreeSet<&StoreKey>) -> Vec<&'a StoreKey> {
+    let tokens = entries_of(past, "secrets")
+        .filter(|secret| rules::account_of(secret).is_some_and(|account| keys.contains(&account)));
+    tokens.map(|secret| &secret.key).collect()
 }
 
 /// Returns `root` and everything that is deleted with it, except objects that were already being deleted.

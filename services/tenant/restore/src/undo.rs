@@ -5,6 +5,7 @@
 
 use std::collections::HashSet;
 
+use api_copy::{CopyKind, release_lock, renew_token, suspend_work};
 use api_kinds::kinds;
 use api_machinery::{Document, Gvr, ObjectStamp};
 use base_fair_cpu::pace;
@@ -34,7 +35,7 @@ pub enum UndoError {
     NoEditableChange,
     #[error("the object was stored in another API version before this change")]
     OtherVersion,
-    #[error("tokens, nodes and objects that a controller recreates stay deleted")]
+    #[error("join tokens, nodes and objects that a controller recreates stay deleted")]
     NotRestorable,
     #[error("the object was deleted with its controller, {0}; undo that deletion instead")]
     ControllerMissing(String),
@@ -47,8 +48,8 @@ pub enum UndoError {
 pub struct UndoPlan {
     /// The API version of `body`.
     pub api_version: String,
-    /// The options of a DELETE for a creation, a JSON merge patch for an update, and an object without its kind for a
-    /// deletion. The first two fail if the object has been replaced, and the patch also if it has changed.
+    /// The options of a DELETE for a creation, a JSON merge patch for an update, and an object for a deletion, which lacks
+    /// its kind if that is a custom one. The first two fail if the object has been replaced, and the patch also if it has changed.
     pub body: Value,
 }
 
@@ -106,10 +107,7 @@ fn plan_creation(current: &EntryMap, key: &StoreKey, last: StoredValue) -> Resul
         ("persistentvolumeclaims", _) if object.get("spec.volumeName").is_some() => {
             return Err(UndoError::NeedsUndelete);
         }
-        (
-            _,
-            rules::RestoreClass::KeepCurrent | rules::RestoreClass::Token | rules::RestoreClass::Allocation,
-        ) => {
+        (_, rules::RestoreClass::KeepCurrent | rules::RestoreClass::Allocation) => {
             return Err(UndoError::NotRestorable);
         }
         ("pods", _) if rules::is_controlled(&last) => return Err(UndoError::NotRestorable),
@@ -133,6 +131,11 @@ fn plan_creation(current: &EntryMap, key: &StoreKey, last: StoredValue) -> Resul
     }
 
     remove_missing_owners(current, &mut object)?;
+
+    // A new object has no status, so work that has finished would run again too.
+    suspend_work(&mut object, CopyKind::Undelete.rules());
+    renew_token(&mut object);
+    release_lock(&mut object);
     Ok(UndoPlan { api_version: past.api_version().to_owned(), body: object.into_value() })
 }
 
@@ -401,6 +404,13 @@ mod tests {
     }
 
     #[test]
+    fn a_deleted_token_secret_comes_back_without_its_token() {
+        let last = json!({"type": "kubernetes.io/service-account-token", "data": {"token": "b2xk", "own": "a2VwdA=="}});
+        let secret = plan("secrets a/x", last, Value::Null, &cluster(&[])).unwrap();
+        assert_eq!(secret["data"], json!({"own": "a2VwdA=="}));
+    }
+
+    #[test]
     fn a_deleted_object_comes_back_as_a_user_could_create_it() {
         let mut current = cluster(&[("configmaps a/exists", json!({}))]);
         let rival = cluster(&[("services a/rival", service())]);
@@ -412,6 +422,8 @@ mod tests {
         let job = |labels: Value| json!({"template": {"metadata": {"labels": labels}}});
         let mut generated = job(json!({"controller-uid": "1", "own": "kept"}));
         generated["selector"] = json!({});
+        let mut suspended = job(json!({"own": "kept"}));
+        suspended["suspend"] = json!(true);
         for (location, last, expected) in [
             (
                 "pods a/x",
@@ -420,13 +432,9 @@ mod tests {
             ),
             ("services a/x", free.clone(), Ok(free["spec"].clone())),
             ("services a/x", service(), Ok(json!({"type": "NodePort", "ports": [{}]}))),
-            ("jobs a/x", json!({"spec": generated}), Ok(job(json!({"own": "kept"})))),
+            ("jobs a/x", json!({"spec": generated}), Ok(suspended)),
             ("configmaps a/exists", json!({}), Err(UndoError::Exists)),
-            (
-                "secrets a/x",
-                json!({"type": "kubernetes.io/service-account-token"}),
-                Err(UndoError::NotRestorable),
-            ),
+            ("secrets a/x", json!({"type": "bootstrap.kubernetes.io/token"}), Err(UndoError::NotRestorable)),
             ("pods a/x", owned_by("configmaps a/exists"), Err(UndoError::NotRestorable)),
             (
                 "jobs a/x",

@@ -50,7 +50,7 @@ pub enum WarningReason {
     DeletionInProgress,
     NewCertificateAuthority,
     ServiceAccountRecreated,
-    TokenNotRestored,
+    TokenRenewed,
     SecretReverted,
     LoadBalancerAddressChanged,
     LoadBalancerDeleted,
@@ -188,8 +188,8 @@ impl WarningReason {
                 "These ServiceAccounts were deleted, so their earlier tokens stay invalid. Pods get new tokens, but \
                  other clients must ask for one."
             }
-            Self::TokenNotRestored => {
-                "These token Secrets do not come back. Create new ones for their clients."
+            Self::TokenRenewed => {
+                "These token Secrets get new tokens. Pods that mount them get those, but other clients must read them again."
             }
             Self::SecretReverted => {
                 "These Secrets return to earlier values, which other systems may no longer accept."
@@ -220,8 +220,8 @@ impl WarningReason {
                 "A fork does not get these webhooks and aggregated APIs, because their servers are not pods of the cluster."
             }
             Self::WebhookAwaitsServer => {
-                "These webhooks apply in the fork. Until it has a node and their servers run, the requests that they check \
-                 fail, except those that nodes and the servers need."
+                "The servers of these webhooks have yet to start, which needs a node. Until they respond, the requests that \
+                 the webhooks check fail, except those that nodes and the servers need."
             }
             Self::SecondCopy => {
                 "Once the fork has nodes, it runs a second copy of these workloads. They have the source's Secrets, so \
@@ -236,15 +236,15 @@ impl WarningReason {
                  unconfined pods are allowed, and can then act on outside systems with the source's Secrets."
             }
             Self::JobSuspended => {
-                "These Jobs, CronJobs and pods are suspended in the fork. If the fork runs Jobs, they run even if the source \
-                 does the same work."
+                "This work is suspended, because it may have run already or may be running elsewhere. `roadstead cluster \
+                 resume` starts it."
             }
             Self::RunsAgain => {
                 "These Jobs and pods had not finished in that state. They start again, even if their work has been \
                  done since."
             }
             Self::CronJobCatchesUp => {
-                "These CronJobs start a Job at once for the last time that they missed, even if it has run before."
+                "These CronJobs start a Job at once for the last time that they missed."
             }
             Self::JobStaysFinished => {
                 "These Jobs have finished since, and do not run again. The restore removes any objects that they \

@@ -108,11 +108,13 @@ fn storage_that_is_not_copied_is_reserved_unless_it_is_shared() {
         assert_eq!(actual, format!("VolumeNotShared: {CLAIM} (v)"));
         assert_eq!((str_at(&claim, "status.phase"), str_at(&claim, "spec.volumeName")), ("Pending", "v"));
         assert_eq!(claim.annotation("pv.kubernetes.io/bind-completed"), None);
+        assert_eq!(claim.label("roadstead.dev/held"), Some("shared-volume"));
 
         for volume in [VOLUME, SPARE].map(|location| object(&forked, location)) {
             assert_eq!(str_at(&volume, "spec.claimRef.uid"), uuid::Uuid::nil().to_string());
             assert_eq!(str_at(&volume, "spec.persistentVolumeReclaimPolicy"), "Retain");
             assert_eq!(volume.annotation(SHARED), None);
+            assert_eq!(volume.label("roadstead.dev/held"), Some("shared-volume"));
         }
     }
 

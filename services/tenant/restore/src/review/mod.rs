@@ -12,6 +12,9 @@ mod credentials;
 mod deleted_volumes;
 mod deletions;
 mod ledger;
+mod locks;
+#[cfg(test)]
+mod locks_tests;
 mod retention;
 mod safeguards;
 mod services;
@@ -22,15 +25,19 @@ mod snapshots_tests;
 #[cfg(test)]
 mod tests;
 mod volumes;
+mod webhooks;
+#[cfg(test)]
+mod webhooks_tests;
 mod work;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use api_copy::{CopyKind, CopyRules};
 use api_machinery::Document;
 use base_fair_cpu::pace;
 use jiff::Timestamp;
-use store_mvcc::{EntryMap, StoreKey, StoredEntry};
+use store_mvcc::{EntryMap, StoreKey, StoredEntry, WriteOp};
 
 pub use self::deleted_volumes::DeletedVolumeSearch;
 pub use self::ledger::storage_bytes;
@@ -67,16 +74,21 @@ impl Review<'_> {
     /// Runs all checks, and returns the plan that `difference` makes from the repaired state.
     pub(crate) fn into_plan(mut self, difference: impl FnOnce(&EntryMap) -> RestorePlan) -> RestorePlan {
         self.cancel_deletion_of_used_claims();
-        self.confine_fork();
+        self.leave_out_temporary_hooks();
+        self.confine_volumes();
         let new_volumes = self.check_volumes();
         self.check_snapshots();
         self.check_credentials();
+        self.release_locks();
         self.check_services();
         self.check_work();
+        self.check_webhooks();
+        self.report_second_copies();
         self.check_deletions();
         self.check_safeguards();
 
         let mut plan = difference(&self.desired);
+        plan.ops.sort_by_key(|op| self.stage(op));
         plan.keep_together(&[self.bindings(), new_volumes.inseparable].concat());
 
         let replaces = self.options.replace_lost_volumes;
@@ -87,6 +99,28 @@ impl Review<'_> {
             refusal: new_volumes.refusal,
             ..plan
         }
+    }
+
+    /// Returns the position of an operation's group. Some writes depend on what else is missing, so a new plan would not
+    /// make them after an interruption. They come first: a webhook's configuration before its server, and the roles and
+    /// bindings of a deleted namespace before that namespace.
+    fn stage(&self, op: &WriteOp) -> u8 {
+        let collection = &*op.key().collection;
+        match op {
+            WriteOp::Delete { .. } => 0,
+            _ if webhooks::CONFIGURATIONS.contains(&collection) => 1,
+            _ if crate::rules::is_rbac(collection) && !self.rules().includes_rbac => 1,
+            _ => 2,
+        }
+    }
+
+    fn rules(&self) -> CopyRules {
+        let kind = match self.kind {
+            PlanKind::Restore => CopyKind::Restore,
+            PlanKind::Fork => CopyKind::Fork,
+            PlanKind::Undelete(_) => CopyKind::Undelete,
+        };
+        kind.rules()
     }
 
     fn is_fork(&self) -> bool {
@@ -104,6 +138,10 @@ impl Review<'_> {
             self.current.get(&entry.key).is_none_or(|current| current.value != entry.value)
         };
         entries_of(&self.desired, collection).filter(is_written).cloned().collect()
+    }
+
+    fn desired_entries(&self, collection: &str) -> Vec<Arc<StoredEntry>> {
+        entries_of(&self.desired, collection).cloned().collect()
     }
 
     fn write(&mut self, key: &StoreKey, object: &Document) {

@@ -68,7 +68,7 @@ impl Review<'_> {
             }
         }
 
-        if self.is_undelete() {
+        if !self.rules().deletes_other_objects {
             return;
         }
         for entry in entries_of(self.current, collection) {

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use api_machinery::Document;
 use store_mvcc::StoreKey;
 
-use super::{PlanKind, Review, copy_field, document_at, documents, str_at};
+use super::{Review, copy_field, document_at, documents, str_at};
 use crate::warnings::WarningReason;
 use crate::{entries_of, join_names};
 
@@ -16,7 +16,7 @@ const INGRESS: &str = "status.loadBalancer.ingress";
 
 impl Review<'_> {
     pub(super) fn check_services(&mut self) {
-        if self.is_fork() {
+        if self.rules().source_keeps_running {
             return self.report_addresses_of_fork();
         }
 
@@ -41,7 +41,7 @@ impl Review<'_> {
             }
         }
 
-        if matches!(self.kind, PlanKind::Restore) {
+        if self.rules().deletes_other_objects {
             self.report_deleted_balancers();
         }
     }

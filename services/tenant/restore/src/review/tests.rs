@@ -395,9 +395,9 @@ fn each_difference_from_the_past_has_a_warning() {
             "",
         ),
         (Fork, one("serviceaccounts a/x", &empty), none(), ""),
-        (Restore, one("secrets a/x", &token), none(), "TokenNotRestored: secrets a/x"),
-        (Undelete, one("secrets a/x", &token), none(), "TokenNotRestored: secrets a/x"),
-        (Fork, one("secrets a/x", &token), none(), "TokenNotRestored: secrets a/x"),
+        (Restore, one("secrets a/x", &token), none(), "TokenRenewed: secrets a/x"),
+        (Undelete, one("secrets a/x", &token), none(), "TokenRenewed: secrets a/x"),
+        (Fork, one("secrets a/x", &token), none(), "TokenRenewed: secrets a/x"),
         (Undelete, one("secrets b/x", &token), none(), ""),
         (Restore, one("secrets a/x", &token), one("secrets a/x", &token), ""),
         (Restore, secret("old"), secret("new"), "SecretReverted: secrets a/x"),
@@ -410,7 +410,7 @@ fn each_difference_from_the_past_has_a_warning() {
         ),
         (Restore, one("services a/x", &service()), none(), ""),
         (Fork, one("apiservices x", &empty), none(), ""),
-        (Restore, pod("Never", "Running"), none(), "RunsAgain: pods a/x"),
+        (Restore, pod("Never", "Running"), none(), "JobSuspended: pods a/x"),
         (Restore, pod("Never", "Running"), pod("Never", "Succeeded"), ""),
         (Restore, pod("Never", "Succeeded"), none(), ""),
         (Undelete, pod("Always", "Running"), none(), ""),
@@ -506,9 +506,9 @@ fn a_job_keeps_the_record_of_its_work() {
     for (action, past, current, status_of, expected) in [
         (Restore, &running, Some(&finished), &finished, "JobStaysFinished: jobs a/x"),
         (Restore, &running, Some(&further), &further, ""),
-        (Restore, &running, Some(&recreated), &running, "RunsAgain: jobs a/x"),
-        (Restore, &running, None, &running, "RunsAgain: jobs a/x"),
-        (Undelete, &running, None, &running, "RunsAgain: jobs a/x"),
+        (Restore, &running, Some(&recreated), &running, "JobSuspended: jobs a/x"),
+        (Restore, &running, None, &running, "JobSuspended: jobs a/x"),
+        (Undelete, &running, None, &running, "JobSuspended: jobs a/x"),
         (Fork, &running, None, &running, "JobSuspended: jobs a/x"),
         (Restore, &finished, None, &finished, ""),
         (Restore, &suspended, None, &suspended, ""),
@@ -517,6 +517,33 @@ fn a_job_keeps_the_record_of_its_work() {
         let (plan, after) = run(action, &current, &cluster(&[("jobs a/x", past.clone())]), false);
         assert_eq!(object(&after, "jobs a/x").status(), status_of.get("status"), "{action:?} {past}");
         assert_eq!(warnings(&plan), expected, "{action:?} {past}");
+    }
+}
+
+#[test]
+fn work_that_has_stopped_runs_again_only_with_consent() {
+    const JOB: &str = "jobs a/x";
+    let running =
+        json!({"spec": {"activeDeadlineSeconds": 1}, "status": {"startTime": "1970-01-01T00:00:00Z"}});
+    let past = cluster(&[(JOB, running.clone())]);
+    let held = run(Restore, &cluster(&[]), &past, false).1;
+    let further = cluster(&[(JOB, with(&running, &[("status.succeeded", json!(1))]))]);
+
+    for (row, past, current, run_jobs, is_suspended, expected) in [
+        ("removed", &past, &cluster(&[]), false, true, "JobSuspended: jobs a/x"),
+        ("removed, with consent", &past, &cluster(&[]), true, false, "RunsAgain: jobs a/x"),
+        ("restored twice", &past, &held, false, true, "JobSuspended: jobs a/x"),
+        ("restored twice, with consent", &past, &held, true, false, "RunsAgain: jobs a/x"),
+        ("still running", &past, &further, false, false, ""),
+        ("resumed since", &held, &further, false, false, ""),
+    ] {
+        let plan = restore(current, past, RestoreOptions { run_jobs, ..RestoreOptions::default() }, NOW);
+        let job = object(&applied(current.clone(), &plan.ops), JOB);
+
+        assert_eq!(warnings(&plan), expected, "{row}");
+        assert_eq!(!api_copy::is_active(&job), is_suspended, "{row}");
+        assert_eq!(job.label(api_copy::SUSPENDED_LABEL).is_some(), is_suspended, "{row}");
+        assert_eq!(job.get("status.startTime").is_some(), expected.is_empty(), "{row}");
     }
 }
 
@@ -535,7 +562,8 @@ fn a_cron_job_does_not_repeat_a_time_that_it_has_recorded() {
             1,
             CATCHES_UP.to_owned(),
         ),
-        (Restore, hourly(1), None, 1, CATCHES_UP.to_owned()),
+        (Restore, hourly(1), None, 2, String::new()),
+        (Undelete, hourly(1), None, 1, CATCHES_UP.to_owned()),
         (Undelete, hourly(2), None, 2, String::new()),
         (Undelete, late(1800), None, 1, CATCHES_UP.to_owned()),
         (Undelete, late(1799), None, 1, String::new()),

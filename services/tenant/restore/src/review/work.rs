@@ -1,11 +1,11 @@
-//! Keeps Jobs and CronJobs from repeating work that they have recorded, and reports the work that runs again.
+//! Keeps Jobs, CronJobs and pods from repeating work, and reports the work that runs again with the user's consent.
 //!
 //! The status of a Job or a CronJob records what has happened outside the cluster, so it does not go back in time.
 
+use api_copy::{SUSPENDED_LABEL, has_finished, is_active, is_unfinished_work, suspend_work};
 use api_machinery::{CronSchedule, Document};
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
-use serde_json::Value;
 use store_mvcc::StoreKey;
 
 use super::{Review, copy_field, document_at, documents, str_at};
@@ -15,13 +15,13 @@ const LAST_SCHEDULE_TIME: &str = "status.lastScheduleTime";
 
 impl Review<'_> {
     pub(super) fn check_work(&mut self) {
-        self.check_jobs();
         self.check_cron_jobs();
+        self.check_jobs();
 
         // The only pods that a plan writes are those without a controller.
         for (key, pod) in documents(&self.written("pods")) {
-            if runs_to_completion(&pod) && (self.options.run_jobs || !self.is_fork()) {
-                self.warnings.add(WarningReason::RunsAgain, key);
+            if is_unfinished_work(&pod) {
+                self.suspend_or_report(key, pod);
             }
         }
     }
@@ -32,18 +32,41 @@ impl Review<'_> {
                 continue;
             }
 
-            match document_at(self.current, key).filter(|current| current.uid() == job.uid()) {
-                Some(current) => {
-                    if has_finished(&current) {
-                        self.warnings.add(WarningReason::JobStaysFinished, key);
-                    }
-                    job.keep_status_of(&current);
-                    self.write(key, &job);
+            if let Some(current) = document_at(self.current, key).filter(|current| current.uid() == job.uid())
+            {
+                // Suspending a Job would stop its pods.
+                if is_active(&current) && !has_finished(&current) {
+                    self.keep_current(key);
+                    continue;
                 }
-                None if is_active(&job) => self.warnings.add(WarningReason::RunsAgain, key),
-                None => {}
+
+                job.keep_status_of(&current);
+                self.write(key, &job);
+                if has_finished(&job) {
+                    self.warnings.add(WarningReason::JobStaysFinished, key);
+                    continue;
+                }
             }
+            self.suspend_or_report(key, job);
         }
+    }
+
+    /// Handles an unfinished Job or pod that does not run now.
+    fn suspend_or_report(&mut self, key: &StoreKey, mut work: Document) {
+        let is_held = work.label(SUSPENDED_LABEL).is_some() && work.get("spec.schedulingGates").is_some();
+        if !is_active(&work) || is_held {
+            return;
+        }
+
+        if self.options.run_jobs {
+            // A Job's deadline would count from its first start.
+            work.remove("status.startTime");
+            self.warnings.add(WarningReason::RunsAgain, key);
+        } else {
+            suspend_work(&mut work, self.rules());
+            self.warnings.add(WarningReason::JobSuspended, key);
+        }
+        self.write(key, &work);
     }
 
     fn check_cron_jobs(&mut self) {
@@ -55,33 +78,27 @@ impl Review<'_> {
                 self.write(key, &cron);
             }
 
+            if !self.options.run_jobs && suspend_work(&mut cron, self.rules()) {
+                self.write(key, &cron);
+                self.warnings.add(WarningReason::JobSuspended, key);
+            }
+
             let Some(due) = missed_time(&cron, self.now).filter(|_| is_active(&cron)) else { continue };
             let job = StoreKey::new("jobs", format!("{}-{}", key.name, due.as_second() / 60));
-            if !self.desired.contains_key(&job) {
+            if self.desired.contains_key(&job) {
+                continue;
+            }
+
+            // Only the CronJob's last status shows that this time has not run. An undelete has read that status.
+            let has_last_status = self.is_undelete() || current.uid() == cron.uid();
+            if has_last_status || self.options.run_jobs {
                 self.warnings.add_with_detail(WarningReason::CronJobCatchesUp, key, &due.to_string());
+            } else {
+                cron.set(LAST_SCHEDULE_TIME, due.to_string());
+                self.write(key, &cron);
             }
         }
     }
-}
-
-/// Returns true unless the workload is suspended or being deleted.
-pub(super) fn is_active(workload: &Document) -> bool {
-    workload.get("spec.suspend") != Some(&Value::Bool(true)) && !workload.is_deleting()
-}
-
-/// Returns true if `pod` has yet to run, and is not restarted once it has succeeded.
-pub(super) fn runs_to_completion(pod: &Document) -> bool {
-    str_at(pod, "status.phase") == "Pending"
-        && matches!(str_at(pod, "spec.restartPolicy"), "Never" | "OnFailure")
-}
-
-/// Returns true if the Job's outcome is decided, so that it creates no more pods.
-pub(super) fn has_finished(job: &Document) -> bool {
-    job.get_array("status.conditions").iter().any(|condition| {
-        let name = condition["type"].as_str().unwrap_or_default();
-        condition["status"] == "True"
-            && matches!(name, "Complete" | "Failed" | "SuccessCriteriaMet" | "FailureTarget")
-    })
 }
 
 /// Returns the scheduled time for which the CronJob controller would start a Job at `now`.
