@@ -75,7 +75,8 @@ impl<'a> Simulation<'a> {
             )
         });
 
-        let mut unplaced = Vec::new();
+        // Each has the number of its pods that are placed.
+        let mut unplaced: Vec<(&Workload, usize)> = Vec::new();
         for _ in 0..MAX_PASSES {
             let machine_count = self.machines.len();
             self.remove_pods();
