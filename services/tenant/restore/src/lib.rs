@@ -2,9 +2,10 @@
 //!
 //! [`restore`], [`fork`] and [`undelete`] compare past and current entries and return ordinary puts and
 //! deletes. Revisions therefore keep increasing, and watchers see a restore as normal changes. A partly
-//! applied plan is completed by planning again, if no [`RestorePlan::inseparable`] writes were split. The rules that imports and loads obey too
-//! are in `api-copy`. Start with `rules`, which defines how each kind is treated.
-//! `review` then compares the outcome with the world outside the objects, repairs it, and adds the plan's warnings.
+//! applied plan is completed by planning again, if no [`RestorePlan::inseparable`] writes were split.
+//!
+//! Start with `rules`, which defines how each kind is treated. `review` then compares the outcome with the world outside
+//! the objects, repairs it, and adds the plan's warnings. The rules that imports and loads obey too are in `api-copy`.
 //!
 //! [`plan_undo`] reverses one change with an ordinary request, and [`DeletionTracker`] finds where a deletion began.
 //!

@@ -74,6 +74,7 @@ async function planUndo(
       return { text: "The object was created and deleted again since. Undo its latest deletion instead." };
     const result = before && structuredClone(before);
     delete result?.metadata.deletionTimestamp;
+    if (result?.kind === "Namespace") Object.assign(result, { status: { phase: "Active" } });
     const target = {
       resource: change.resource,
       name: change.name,
