@@ -422,17 +422,16 @@ fn accept_original_volume_name(new: &mut Document, old: &Document) {
     const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
     let Some(original) = old.annotation(ORIGINAL_VOLUME_ANNOTATION) else { return };
 
-    let is_binding = new.annotation(BIND_COMPLETED).is_some() && old.annotation(BIND_COMPLETED).is_none();
-    if is_binding {
-        // If the binder owned the field, a server-side apply of the manifest would conflict with it.
-        let entries =
-            new.get_mut("metadata.managedFields").and_then(Value::as_array_mut).into_iter().flatten();
-        for entry in entries.filter(|entry| entry["operation"] == "Update") {
-            if let Some(Value::Object(fields)) = entry.pointer_mut("/fieldsV1/f:spec") {
-                fields.remove("f:volumeName");
-            }
+    // If another manager owned the field, a server-side apply of the manifest would conflict with it.
+    for entry in new.get_mut("metadata.managedFields").and_then(Value::as_array_mut).into_iter().flatten() {
+        if let Some(Value::Object(fields)) = entry.pointer_mut("/fieldsV1/f:spec") {
+            fields.remove("f:volumeName");
         }
-    } else if new.get_str(VOLUME_NAME) == Some(original) {
+    }
+
+    // The binder may choose a volume that has the original name.
+    let is_binding = new.annotation(BIND_COMPLETED).is_some() && old.annotation(BIND_COMPLETED).is_none();
+    if !is_binding && new.get_str(VOLUME_NAME) == Some(original) {
         match old.get(VOLUME_NAME) {
             Some(present) => new.set(VOLUME_NAME, present.clone()),
             None => drop(new.remove(VOLUME_NAME)),

@@ -5,6 +5,8 @@
 
 mod claim_groups;
 mod claims;
+#[cfg(test)]
+mod claims_tests;
 mod confinement;
 #[cfg(test)]
 mod confinement_tests;
@@ -19,6 +21,8 @@ mod retention;
 mod safeguards;
 mod services;
 mod snapshot_sets;
+#[cfg(test)]
+mod snapshot_sets_tests;
 mod snapshots;
 #[cfg(test)]
 mod snapshots_tests;

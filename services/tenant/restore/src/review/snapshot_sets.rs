@@ -9,15 +9,12 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 
 use api_machinery::json::text;
 use base_fair_cpu::pace;
-use jiff::{SignedDuration, Timestamp};
+use jiff::Timestamp;
 use store_mvcc::{EntryMap, Revision};
 
 use super::claim_groups::claim_groups;
 use super::ledger::{BEFORE_DELETION, CreatedEntry, FOR_FORK, created_entries, snapshot_origin};
 
-/// Longest time between the sets of one round of a schedule, whose shortest interval is five minutes. Volumes that no
-/// pod mounts have a set each, and are from one moment if they are from one round.
-const MAX_ROUND: SignedDuration = SignedDuration::from_secs(120);
 /// Maximum number of claims in an error, which travels in a gRPC header.
 const MAX_NAMED_CLAIMS: usize = 5;
 
@@ -153,8 +150,6 @@ pub(super) struct PointChoice {
 pub(super) struct SnapshotChooser {
     /// Newest first, by the name of their claim and the ID of their volume.
     snapshots: HashMap<(String, String), Vec<Snapshot>>,
-    /// The IDs of the volumes in each set that is from one moment.
-    set_volumes: HashMap<String, HashSet<String>>,
     /// The IDs of all resources that exist.
     existing: HashSet<String>,
     groups: Vec<Vec<String>>,
@@ -185,20 +180,16 @@ impl SnapshotChooser {
             }
         }
 
-        let mut set_volumes = HashMap::new();
         for (id, members) in sets {
             let records = || members.iter().map(|member| &snapshot_origin(&member.body)["set"]);
             if records().any(|set| set["size"] != members.len() || set["consistency"] == "pending") {
                 continue;
             }
 
-            let is_one_moment = records().all(|set| set["consistency"] == "oneMoment");
-            let moment = if is_one_moment { Moment::Set(id.clone()) } else { Moment::SeparateSet };
+            let is_consistent = records().all(|set| set["consistency"] == "oneMoment");
+            let moment = if is_consistent { Moment::Set(id) } else { Moment::SeparateSet };
             let is_earlier = members.iter().all(|member| earlier.contains(&member.id));
-            let set: Vec<Snapshot> =
-                members.iter().map(|member| Snapshot::new(member, moment.clone(), is_earlier)).collect();
-            set_volumes.insert(id, set.iter().map(|member| member.volume.volume_id.clone()).collect());
-            usable.extend(set);
+            usable.extend(members.iter().map(|member| Snapshot::new(member, moment.clone(), is_earlier)));
         }
 
         // The ID decides between equal times, so that every plan makes the same choice.
@@ -208,7 +199,7 @@ impl SnapshotChooser {
             let key = (snapshot.volume.claim.clone(), snapshot.volume.volume_id.clone());
             snapshots.entry(key).or_default().push(snapshot);
         }
-        SnapshotChooser { snapshots, set_volumes, existing, groups: claim_groups(past), allows_inconsistent }
+        SnapshotChooser { snapshots, existing, groups: claim_groups(past), allows_inconsistent }
     }
 
     /// Gives `volumes` the snapshots for the past state: the latest before it, or the last ones of those in `deleted`.
@@ -313,45 +304,21 @@ impl SnapshotChooser {
     fn choose(&self, lists: Vec<Vec<&Snapshot>>, has_unchanged: bool) -> Option<Vec<PlannedVolume>> {
         let mut cuts = cuts(lists);
         let latest = cuts.next()?;
-        let is_consistent = self.is_one_moment(&latest, has_unchanged);
+        let is_consistent = is_one_moment(&latest, has_unchanged);
 
         if !is_consistent
             && !self.allows_inconsistent
-            && let Some(older) = cuts.find(|cut| self.is_one_moment(cut, has_unchanged))
+            && let Some(older) = cuts.find(|cut| is_one_moment(cut, has_unchanged))
         {
             return Some(older.iter().map(|snapshot| snapshot.planned(true, false)).collect());
         }
         Some(latest.iter().map(|snapshot| snapshot.planned(is_consistent, true)).collect())
     }
 
-    /// `has_unchanged` is true if another volume of the same pods keeps its present contents.
-    fn is_one_moment(&self, cut: &[&Snapshot], has_unchanged: bool) -> bool {
-        // The pods had stopped before any of these was taken, so they have not written to their other volumes since.
-        if cut.iter().all(|snapshot| snapshot.moment == Moment::Last) {
-            return true;
-        }
-
-        let agrees = |snapshot: &Snapshot, other: &Snapshot| {
-            let is_in_round = snapshot.taken_at.duration_since(other.taken_at) <= MAX_ROUND;
-            match &snapshot.moment {
-                Moment::Set(_) if snapshot.moment == other.moment => true,
-                Moment::Set(id) => is_in_round && !self.set_volumes[id].contains(&other.volume.volume_id),
-                Moment::SeparateSet => false,
-                Moment::Last => is_in_round,
-                Moment::Unrelated => cut.len() == 1,
-            }
-        };
-        !has_unchanged
-            && cut.iter().all(|snapshot| {
-                pace();
-                cut.iter().all(|other| agrees(snapshot, other))
-            })
-    }
-
     /// Returns the first point at which a group has snapshots that it may use.
     fn other_point(&self, lists: &[&[Snapshot]], has_unchanged: bool) -> OtherPoint {
         let all = cuts(filtered(lists, |snapshot| snapshot.moment != Moment::Last));
-        let allowed = all.filter(|cut| self.allows_inconsistent || self.is_one_moment(cut, has_unchanged));
+        let allowed = all.filter(|cut| self.allows_inconsistent || is_one_moment(cut, has_unchanged));
         match allowed.filter_map(|cut| cut.iter().map(|snapshot| snapshot.recorded_at).max()).min() {
             Some(revision) => OtherPoint::From(revision),
             None if lists.iter().all(|list| next_last(list).is_some()) => OtherPoint::BeforeDeletion,
@@ -360,7 +327,20 @@ impl SnapshotChooser {
     }
 }
 
-/// Returns a volume's first last snapshot after the past state. One that was bound again can have several.
+/// `has_unchanged` is true if another volume of the same pods keeps its present contents.
+fn is_one_moment(cut: &[&Snapshot], has_unchanged: bool) -> bool {
+    let Some(first) = cut.first() else { return true };
+    let is_uniform = cut.iter().all(|snapshot| snapshot.moment == first.moment);
+    match first.moment {
+        // The pods had stopped before any of these was taken, so they have not written to their other volumes since.
+        Moment::Last => is_uniform,
+        Moment::Set(_) => is_uniform && !has_unchanged,
+        Moment::Unrelated => cut.len() == 1 && !has_unchanged,
+        Moment::SeparateSet => false,
+    }
+}
+
+/// Returns the snapshot of a volume's next deletion after the past state. A volume that was bound again can have several.
 fn next_last(list: &[Snapshot]) -> Option<&Snapshot> {
     list.iter().rfind(|snapshot| snapshot.moment == Moment::Last && !snapshot.is_earlier)
 }
@@ -373,6 +353,7 @@ fn filtered<'a>(lists: &[&'a [Snapshot]], keeps: impl Fn(&Snapshot) -> bool) -> 
 fn cuts(mut lists: Vec<Vec<&Snapshot>>) -> impl Iterator<Item = Vec<&Snapshot>> {
     lists.iter_mut().for_each(|list| list.reverse());
     std::iter::from_fn(move || {
+        pace();
         let cut: Vec<&Snapshot> = lists.iter().map(|list| list.last().copied()).collect::<Option<_>>()?;
         let newest = cut.iter().map(|snapshot| snapshot.taken_at).max()?;
         for list in &mut lists {

@@ -8,23 +8,23 @@ use super::*;
 use crate::tests::{applied, cluster, key, owned_by};
 use crate::{fork, new_entry, restore, undelete};
 
-const POD: &str = "pods a/db";
+pub(super) const POD: &str = "pods a/db";
 
-fn with_volumes() -> RestoreOptions {
+pub(super) fn with_volumes() -> RestoreOptions {
     RestoreOptions { with_volumes: true, ..RestoreOptions::default() }
 }
 
-fn cloud_volume() -> Json {
+pub(super) fn cloud_volume() -> Json {
     volume("csi", json!({"driver": "disk.roadstead.dev", "volumeHandle": "vol-1", "fsType": "xfs"}))
 }
 
-fn ledger_entry(id: &str, resource: Json, hour: u8) -> (String, Json) {
+pub(super) fn ledger_entry(id: &str, resource: Json, hour: u8) -> (String, Json) {
     let created_at = format!("2026-01-01T{hour:02}:00:00Z");
     let entry = json!({"provider": "aws", "resource": resource, "phase": {"created": {"id": id}}, "createdAt": created_at});
     (id.to_owned(), entry)
 }
 
-fn disk() -> (String, Json) {
+pub(super) fn disk() -> (String, Json) {
     ledger_entry("vol-1", json!({"volume": {"zone": "a", "sizeBytes": 7}}), 0)
 }
 
@@ -35,11 +35,11 @@ fn snapshot(hour: u8, changes: Json) -> (String, Json) {
     ledger_entry(&format!("snap-{hour}"), json!({"snapshot": {"sizeBytes": 7, "origin": origin}}), hour)
 }
 
-fn ready(hour: u8) -> (String, Json) {
+pub(super) fn ready(hour: u8) -> (String, Json) {
     snapshot(hour, json!({}))
 }
 
-fn with_ledger(mut entries: EntryMap, ledger: &[(String, Json)]) -> EntryMap {
+pub(super) fn with_ledger(mut entries: EntryMap, ledger: &[(String, Json)]) -> EntryMap {
     for (id, body) in ledger {
         let value = StoredValue { body: body.to_string().into(), ..StoredValue::default() };
         let entry = new_entry(StoreKey::new("_cloud", format!("entry/{id}")), value);
@@ -49,7 +49,7 @@ fn with_ledger(mut entries: EntryMap, ledger: &[(String, Json)]) -> EntryMap {
 }
 
 /// Returns a cluster with a bound claim and a StatefulSet's pod that uses it.
-fn database(ledger: &[(String, Json)]) -> EntryMap {
+pub(super) fn database(ledger: &[(String, Json)]) -> EntryMap {
     let volumes = json!([{"persistentVolumeClaim": {"claimName": "data"}}]);
     let pod = with(&owned_by("statefulsets a/db"), &[("spec", json!({"nodeName": "n", "volumes": volumes}))]);
     with_ledger(
@@ -58,7 +58,7 @@ fn database(ledger: &[(String, Json)]) -> EntryMap {
     )
 }
 
-fn snapshot_ids(volumes: &[PlannedVolume]) -> Vec<&str> {
+pub(super) fn snapshot_ids(volumes: &[PlannedVolume]) -> Vec<&str> {
     volumes.iter().map(|volume| volume.snapshot.as_ref().map_or("none", |snapshot| &snapshot.id)).collect()
 }
 
@@ -91,9 +91,10 @@ fn a_restore_and_a_fork_use_the_latest_earlier_snapshot_that_is_ready() {
             "{now:?}"
         );
 
-        let mut volumes = fork(&EntryMap::new(), &past, with_volumes(), NOW).volumes;
-        choose_earlier_snapshots(&mut volumes, &current, &past);
-        assert_eq!(snapshot_ids(&volumes), [expected], "{now:?}");
+        let mut plan = fork(&EntryMap::new(), &past, with_volumes(), NOW);
+        choose_earlier_snapshots(&mut plan, &current, &past, &BTreeSet::new(), false);
+        assert_eq!(snapshot_ids(&plan.volumes), [expected], "{now:?}");
+        assert_eq!(plan.refusal.is_some(), expected == "none", "{now:?}");
     }
 }
 

@@ -120,8 +120,12 @@ fn storage(after: &EntryMap) -> String {
     let claim = object(after, CLAIM);
     let volume = object(after, VOLUME);
     if claim.uid() != uid(CLAIM) {
-        assert_eq!(claim.get("metadata.annotations"), Some(&json!({"own": "kept"})));
-        assert_eq!((claim.spec(), claim.status()), (Some(&json!({})), Some(&json!({"phase": "Pending"}))));
+        let annotations = json!({
+            "own": "kept", "disk.roadstead.dev/original-volume-name": "v", "disk.roadstead.dev/ignore-data-source": "true",
+        });
+        assert_eq!(claim.get("metadata.annotations"), Some(&annotations));
+        assert_eq!(claim.spec(), Some(&json!({"dataSource": {"name": "gone"}})));
+        assert_eq!(claim.status(), Some(&json!({"phase": "Pending"})));
         return "new claim".to_owned();
     }
     if str_at(&volume, "spec.claimRef.uid") != claim.uid() {
@@ -209,6 +213,8 @@ fn a_lost_volume_is_reported_and_replaced_only_with_consent() {
 
             let is_lost = outcomes[0] != outcomes[1];
             assert_eq!(plan.lost_volumes, u64::from(is_lost && !replace), "row {row}");
+            let hold = api_copy::Hold::of(&object(&after, CLAIM));
+            assert_eq!(hold, (is_lost && !replace).then_some(api_copy::Hold::LostVolume), "row {row}");
             assert_eq!(
                 plan.warnings[0].message.ends_with("They get new, empty volumes."),
                 is_lost && replace

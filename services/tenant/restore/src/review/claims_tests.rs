@@ -1,0 +1,180 @@
+//! Tests that claims still match their manifests and their volumes after a plan, and that no volume is hidden.
+
+use api_helpers::claims::{IGNORE_DATA_SOURCE_ANNOTATION, ORIGINAL_VOLUME_ANNOTATION};
+use serde_json::{Value as Json, json};
+
+use super::snapshots_tests::{
+    POD, cloud_volume, database, disk, ledger_entry, ready, with_ledger, with_volumes,
+};
+use super::tests::{CLAIM, NOW, VOLUME, claim, object, warnings, with};
+use super::*;
+use crate::tests::{applied, cluster, key, uid};
+use crate::{fork, restore, undelete};
+
+const POLICY: &str = "spec.persistentVolumeReclaimPolicy";
+
+fn replacing() -> RestoreOptions {
+    RestoreOptions { replace_lost_volumes: true, ..RestoreOptions::default() }
+}
+
+fn seeded_claim() -> Json {
+    let source = json!({"apiGroup": "snapshot.storage.k8s.io", "kind": "VolumeSnapshot", "name": "seed"});
+    let changes = [
+        ("spec.dataSource", source.clone()),
+        ("spec.dataSourceRef", source),
+        ("spec.storageClassName", json!("c")),
+    ];
+    with(&claim(), &changes)
+}
+
+fn policy_and_phase(volume: &Document) -> [&str; 2] {
+    [str_at(volume, POLICY), str_at(volume, "status.phase")]
+}
+
+#[test]
+fn a_claim_with_another_volume_keeps_what_its_manifests_declare() {
+    let declared =
+        with(&cloud_volume(), &[("metadata.annotations", json!({"meta.helm.sh/release-name": "db"}))]);
+    let mut past = database(&[disk(), ready(1)]);
+    past.extend(cluster(&[(CLAIM, seeded_claim()), (VOLUME, declared)]));
+    let empty = EntryMap::new();
+    let deleted = with_ledger(EntryMap::new(), &[ready(1)]);
+    let namespace = key("namespaces a");
+
+    for (row, (current, plan, is_empty)) in [
+        (&past, restore(&past, &past, with_volumes(), NOW), false),
+        (&empty, fork(&empty, &past, with_volumes(), NOW), false),
+        (&deleted, undelete(&deleted, &past, &namespace, replacing(), NOW).unwrap(), false),
+        (&empty, restore(&empty, &past, replacing(), NOW), true),
+        (&empty, fork(&empty, &past, replacing(), NOW), true),
+        (&empty, undelete(&empty, &past, &namespace, replacing(), NOW).unwrap(), true),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        let after = applied(current.clone(), &plan.ops);
+        let mut claim = object(&after, CLAIM);
+        assert_eq!(claim.annotation(IGNORE_DATA_SOURCE_ANNOTATION).is_some(), is_empty, "row {row}");
+        assert_eq!(claim.annotation(ORIGINAL_VOLUME_ANNOTATION), Some("v"), "row {row}");
+        claim.set("spec.volumeName", "v");
+        assert_eq!(claim.spec(), seeded_claim().get("spec"), "row {row}");
+
+        let volume = object(&after, VOLUME);
+        assert_eq!(
+            [str_at(&volume, "spec.csi.volumeHandle"), str_at(&volume, POLICY)],
+            ["vol-1", "Retain"],
+            "row {row}"
+        );
+        assert_ne!(str_at(&volume, "spec.claimRef.uid"), claim.uid(), "row {row}");
+    }
+}
+
+#[test]
+fn a_claim_of_another_driver_loses_only_a_data_source_that_is_gone() {
+    let volume = with(&cloud_volume(), &[("spec.csi.driver", json!("example.com"))]);
+    for has_source in [true, false] {
+        let class = json!({"provisioner": "example.com"});
+        let mut objects =
+            vec![(CLAIM, seeded_claim()), (VOLUME, volume.clone()), ("storageclasses c", class)];
+        objects.extend(has_source.then_some(("snapshot.storage.k8s.io/volumesnapshots a/seed", json!({}))));
+
+        let plan = restore(&EntryMap::new(), &cluster(&objects), replacing(), NOW);
+        let claim = object(&applied(EntryMap::new(), &plan.ops), CLAIM);
+        assert_ne!(claim.uid(), uid(CLAIM));
+        assert_eq!(
+            ["spec.dataSource", "spec.dataSourceRef"].map(|path| claim.get(path).is_some()),
+            [has_source; 2]
+        );
+    }
+}
+
+#[test]
+fn a_claim_that_has_grown_shows_its_real_size_and_keeps_its_past_request() {
+    let sized_claim = |size: &str| {
+        let changes =
+            [("spec.resources.requests.storage", json!(size)), ("status.capacity.storage", json!(size))];
+        (CLAIM, with(&claim(), &changes))
+    };
+    let sized_volume =
+        |size: &str| (VOLUME, with(&cloud_volume(), &[("spec.capacity.storage", json!(size))]));
+    let past = cluster(&[sized_claim("1Gi"), sized_volume("1Gi")]);
+    let ledger = [ledger_entry("vol-1", json!({"volume": {"sizeBytes": 3_u64 << 30}}), 0)];
+
+    // The last column has the capacities of the claim and of the volume.
+    for (story, objects, expected) in [
+        ("grown", vec![sized_claim("3Gi"), sized_volume("3Gi")], ["3Gi", "3Gi"]),
+        ("the file system has not grown yet", vec![sized_claim("1Gi"), sized_volume("3Gi")], ["1Gi", "3Gi"]),
+        (
+            "the provider has not granted it yet",
+            vec![sized_claim("1Gi"), sized_volume("1Gi")],
+            ["1Gi", "1Gi"],
+        ),
+        ("the claim is gone", vec![sized_volume("3Gi")], ["3Gi", "3Gi"]),
+        ("only the disk is left", vec![], ["3Gi", "3Gi"]),
+    ] {
+        let current = with_ledger(cluster(&objects), &ledger);
+        let mut plans = vec![restore(&current, &past, RestoreOptions::default(), NOW)];
+        if !current.contains_key(&key(CLAIM)) {
+            plans.push(undelete(&current, &past, &key(CLAIM), RestoreOptions::default(), NOW).unwrap());
+        }
+
+        for plan in plans {
+            let after = applied(current.clone(), &plan.ops);
+            let claim = object(&after, CLAIM);
+            let volume = object(&after, VOLUME);
+            let actual =
+                [str_at(&claim, "status.capacity.storage"), str_at(&volume, "spec.capacity.storage")];
+            assert_eq!(actual, expected, "{story}");
+            assert_eq!(str_at(&claim, "spec.resources.requests.storage"), "1Gi", "{story}");
+        }
+    }
+}
+
+#[test]
+fn an_undo_says_that_claims_switch_volumes_and_keeps_those_that_they_leave() {
+    const NEW: &str = "persistentvolumes new";
+    let past = database(&[disk()]);
+    let mut current = past.clone();
+    let later = json!(uid("later"));
+    current.extend(cluster(&[
+        (CLAIM, with(&claim(), &[("metadata.uid", later.clone()), ("spec.volumeName", json!("new"))])),
+        (
+            NEW,
+            with(&cloud_volume(), &[("spec.claimRef.uid", later), ("spec.csi.volumeHandle", json!("vol-2"))]),
+        ),
+    ]));
+
+    let plan = restore(&current, &past, RestoreOptions::default(), NOW);
+    let expected =
+        format!("VolumeSwitched: {CLAIM} (v); VolumeLeftBehind: {NEW} (vol-2); PodRestarted: {POD}");
+    assert_eq!(warnings(&plan), expected);
+
+    for end in (0..plan.ops.len()).filter(|end| !plan.inseparable.contains(plan.ops[*end].key())) {
+        let partial = applied(current.clone(), &plan.ops[..=end]);
+        let has_switched = object(&partial, CLAIM).uid() == uid(CLAIM);
+        assert!(!has_switched || str_at(&object(&partial, NEW), POLICY) == "Retain");
+
+        let after = applied(partial.clone(), &restore(&partial, &past, RestoreOptions::default(), NOW).ops);
+        assert_eq!(policy_and_phase(&object(&after, NEW)), ["Retain", "Released"]);
+    }
+}
+
+#[test]
+fn a_restore_removes_no_object_of_a_provisioned_volume() {
+    let by_hand = with(&cloud_volume(), &[("spec.csi.driver", json!("example.com"))]);
+    let provisioned =
+        with(&by_hand, &[("metadata.annotations", json!({"pv.kubernetes.io/provisioned-by": "x"}))]);
+    let reclaimed = with(&cloud_volume(), &[("status.phase", json!("Released"))]);
+
+    for (story, past, volume, expected) in [
+        ("a cloud volume", vec![], cloud_volume(), ["Retain", "Released"]),
+        ("another provisioner", vec![], provisioned, ["Retain", "Released"]),
+        ("written by hand", vec![], by_hand, ["", ""]),
+        ("being deleted anyway", vec![], reclaimed, ["Delete", "Released"]),
+        ("its claim was waiting for it", vec![(CLAIM, json!({}))], cloud_volume(), ["Delete", "Bound"]),
+    ] {
+        let current = cluster(&[(CLAIM, claim()), (VOLUME, volume)]);
+        let plan = restore(&current, &cluster(&past), RestoreOptions::default(), NOW);
+        assert_eq!(policy_and_phase(&object(&applied(current, &plan.ops), VOLUME)), expected, "{story}");
+    }
+}
