@@ -3,8 +3,7 @@
 //! The manifests of the past state must still apply afterward. So a claim keeps every immutable field, except the name of
 //! its volume, for which the API server also accepts the original one.
 
-use api_copy::Hold;
-use api_copy::{IGNORE_DATA_SOURCE_ANNOTATION, ORIGINAL_VOLUME_ANNOTATION};
+use api_copy::{Hold, IGNORE_DATA_SOURCE_ANNOTATION, ORIGINAL_VOLUME_ANNOTATION};
 use api_machinery::{Document, Quantity};
 use serde_json::json;
 use store_mvcc::StoreKey;

@@ -1,6 +1,6 @@
 //! Tests that claims still match their manifests and their volumes after a plan, and that no volume is hidden.
 
-use api_helpers::claims::{IGNORE_DATA_SOURCE_ANNOTATION, ORIGINAL_VOLUME_ANNOTATION};
+use api_copy::{IGNORE_DATA_SOURCE_ANNOTATION, ORIGINAL_VOLUME_ANNOTATION};
 use serde_json::{Value as Json, json};
 
 use super::snapshots_tests::{
