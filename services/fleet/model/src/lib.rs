@@ -64,6 +64,7 @@ pub mod recovery;
 mod reference;
 pub mod release_check;
 pub mod replication;
+pub mod resume;
 pub mod safeguards;
 pub mod search;
 pub mod security_policy;

@@ -1,0 +1,66 @@
+//! The request that resumes what a fork, a restore, an undelete or an import has held back, and its report.
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::ClusterQuery;
+
+/// Request to resume the suspended Jobs, CronJobs and pods, and the workloads whose webhooks exist.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ResumeCluster {
+    /// Resume only the objects in this namespace, and the volumes of its claims.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub namespace: Option<String>,
+    /// Also bind the claims on storage that another cluster uses, so that both clusters can change its data.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub share_volumes: bool,
+    /// Also give new, empty volumes to the claims whose data is gone or was not copied. No storage is deleted.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub replace_lost_volumes: bool,
+}
+
+/// The objects that a request resumes, and those that stay held back.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ResumeReport {
+    /// The first 1,000 objects that the request resumes or has begun to resume.
+    pub resumed: Vec<HeldObject>,
+    pub resumed_count: u64,
+    /// The first 1,000 objects that stay held back.
+    pub held: Vec<HeldObject>,
+    pub held_count: u64,
+    /// False if steps remain. Repeat the request to continue. In a preview, it is true if there is nothing to do.
+    pub is_complete: bool,
+    /// The first 20 writes that the cluster has refused in the last attempt, with its reasons.
+    pub failures: Vec<String>,
+}
+
+/// An object that a copy has held back. One with several holds is listed once for each.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct HeldObject {
+    /// The plural name of the resource type, such as `cronjobs`.
+    pub resource: String,
+    /// Absent for a PersistentVolume.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub namespace: Option<String>,
+    pub name: String,
+    /// `Suspended`, `AwaitsWebhook`, `SharedVolume` or `LostVolume`. The last two need `share_volumes` and
+    /// `replace_lost_volumes`. Later versions may add reasons.
+    pub reason: String,
+    /// Says what happens to the object, or why it stays held back.
+    pub message: String,
+}
+
+/// Resumes a cluster for a few seconds, or only plans that.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ResumeQuery {
+    pub request: ResumeCluster,
+    pub is_preview: bool,
+    /// The user name under which the cluster's audit log records the writes.
+    pub requested_by: String,
+}
+
+impl ClusterQuery for ResumeQuery {
+    const NAME: &'static str = "resume";
+    type Response = ResumeReport;
+}
