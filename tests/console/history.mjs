@@ -1,8 +1,9 @@
-// Tests the timeline, undo, views of the past, "Who can", and the organization's pages.
+// Tests the timeline, undo, resume, views of the past, "Who can", and the organization's pages.
 
 import assert from "node:assert/strict";
 import { HOSTILE, runArea } from "./area.mjs";
-import { button, choose, field, link, row, submitDialog } from "./steps.mjs";
+import { IMAGE } from "./people.mjs";
+import { button, checkbox, choose, field, link, listItem, row, submitDialog, toggle } from "./steps.mjs";
 
 const configMap = (name, data) => ({ apiVersion: "v1", kind: "ConfigMap", metadata: { name }, data });
 
@@ -14,6 +15,8 @@ await runArea(({ page, url, kubectl, apply, open, sidebar, expectResponse, inNar
       .first();
   const data = (name) => JSON.parse(kubectl("get", "configmap", name, "-o", "json")).data;
   const previewed = (text) => page.getByRole("group", { name: "Preview" }).getByText(text).first().waitFor();
+  const planned = (text) => listItem(page, "Planned changes", text);
+  const inBatch = (...args) => kubectl("-n", "batch", ...args);
   // The browser drops zero seconds from the value of a `datetime-local` input, and Playwright compares the two.
   const now = () =>
     page.evaluate(() =>
@@ -39,7 +42,7 @@ await runArea(({ page, url, kubectl, apply, open, sidebar, expectResponse, inNar
         await page.locator(".diff del").getByText("onerror").first().waitFor();
         await checkPage("history");
         await button(page, "Undo").click();
-        await previewed("onerror");
+        await planned("Create configmaps default/settings").waitFor();
         await checkPage("undo-deletion");
         await submitDialog(page, "Undo deletion");
         assert.deepEqual(data("settings"), { greeting: HOSTILE });
@@ -178,6 +181,81 @@ await runArea(({ page, url, kubectl, apply, open, sidebar, expectResponse, inNar
           await refusal.waitFor({ timeout: 2000 }).catch(() => {});
         }
         assert(await page.locator(".table-frame").evaluate((frame) => frame.scrollWidth <= frame.clientWidth));
+      },
+    ],
+    [
+      "a restore lists a binding only if it removes it",
+      async () => {
+        kubectl("create", "rolebinding", "slip", "--clusterrole=admin", "--user=mallory");
+        kubectl("create", "configmap", "since");
+        await open("/backups");
+        await button(page, "Restore to before the creation of RoleBinding slip").click();
+        await planned("Delete configmaps default/since").waitFor();
+        await page.getByText("Roles and bindings that differ and stay unchanged: 1.").waitFor();
+        assert.equal(await planned("default/slip").count(), 0);
+
+        await toggle(page, "Also restore roles and bindings").click();
+        await planned("Delete rolebindings.rbac.authorization.k8s.io default/slip").waitFor();
+        await field(page, "Type demo to confirm").fill("demo");
+        await submitDialog(page, "Restore");
+        assert.equal(kubectl("get", "rolebinding/slip", "configmap/since", "--ignore-not-found"), "");
+      },
+    ],
+    [
+      "a namespace comes back with its Role, and with its Job and its lost claim held back",
+      async () => {
+        kubectl("create", "namespace", "batch");
+        inBatch("create", "role", "reader", "--verb=get", "--resource=pods");
+        // The cluster has no nodes, so the Job does not finish.
+        inBatch("create", "job", "migrate", `--image=${IMAGE}`);
+        apply({
+          apiVersion: "v1",
+          kind: "PersistentVolumeClaim",
+          metadata: { name: "data", namespace: "batch", annotations: { "pv.kubernetes.io/bind-completed": "yes" } },
+          spec: {
+            volumeName: "gone",
+            storageClassName: "",
+            accessModes: ["ReadWriteOnce"],
+            resources: { requests: { storage: "1Gi" } },
+          },
+        });
+        kubectl("delete", "namespace", "batch");
+        await open("/history?resource=namespaces");
+        await page.locator(".change").filter({ hasText: "deleted Namespace batch" }).click();
+        await button(page, "Undo").click();
+        await planned("Create roles.rbac.authorization.k8s.io batch/reader").waitFor();
+        assert.equal(await page.locator(".dialog").getByText("Terminating").count(), 0);
+        assert.equal(await checkbox(page, "Share volumes").count(), 0);
+
+        // The preview follows the consent, which can be taken back.
+        await checkbox(page, "Run Jobs").click();
+        await page.getByText("They start again, even if their work has been done since").waitFor();
+        await checkbox(page, "Run Jobs").click();
+        await listItem(page, "Workloads that will not start", "Job migrate is suspended").waitFor();
+        await checkPage("undelete-namespace");
+        await submitDialog(page, "Undo deletion");
+        inBatch("get", "role", "reader");
+        assert.equal(inBatch("get", "job", "migrate", "-o", "jsonpath={.spec.suspend}"), "true");
+      },
+    ],
+    [
+      "one action resumes the Job, and replaces the lost volume only with consent",
+      async () => {
+        const volume = () => inBatch("get", "pvc", "data", "-o", "jsonpath={.spec.volumeName}");
+        await open("/workloads");
+        await button(page, "Resume held work").click();
+        await listItem(page, "Objects that are resumed", "jobs batch/migrate").waitFor();
+        await listItem(page, "Objects that stay held back", "persistentvolumeclaims batch/data").waitFor();
+        await checkPage("resume");
+        await submitDialog(page, "Resume");
+        assert(!JSON.parse(inBatch("get", "job", "migrate", "-o", "json")).spec.suspend);
+        assert.equal(volume(), "gone");
+
+        await button(page, "Resume held work").click();
+        await checkbox(page, "Replace lost volumes").click();
+        await listItem(page, "Objects that are resumed", "persistentvolumeclaims batch/data").waitFor();
+        await submitDialog(page, "Resume");
+        assert.equal(volume(), "");
       },
     ],
     [

@@ -23,6 +23,7 @@ import {
   field,
   goTo,
   link,
+  listItem,
   overviewLoaded,
   radio,
   row,
@@ -212,7 +213,8 @@ function journey({ browser, watched, directory, kubectl }) {
         await button(page, "Deletions").click();
         await page.locator(".change").filter({ hasText: "deleted PersistentVolumeClaim data" }).click();
         await button(page, "Undo").click();
-        await checkbox(page, "Give 1 claim a new, empty volume").click();
+        await checkbox(page, "Replace lost volumes").click();
+        await page.getByText("They get new, empty volumes.").waitFor();
         await checkPage("undelete-preview");
         await submitDialog(page, "Undo deletion");
         assert.equal(kubectl(kubeconfig, "get", "-f", manifest, "-o", "jsonpath={.spec.volumeName}"), "");
@@ -230,7 +232,7 @@ function journey({ browser, watched, directory, kubectl }) {
         for (const name of ["early", "later"]) kubectl(kubeconfig, "create", "configmap", name);
         await page.goto(`${url}/o/demo/clusters/azure/backups`);
         await button(page, "Restore to before the creation of ConfigMap later").click();
-        await page.getByText("ConfigMap default/later was created").waitFor();
+        await listItem(page, "Planned changes", "Delete configmaps default/later").waitFor();
         await checkPage("restore-preview");
         await restore();
         assert(has("early") && !has("later"));

@@ -145,6 +145,7 @@ const ADMIN_CONTROLS = [
   "Create namespace",
   "Quota",
   "Fork",
+  "Resume held work",
   "Rotate",
   "Install",
   "Repair access",

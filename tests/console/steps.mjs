@@ -83,6 +83,8 @@ export const textBlock = (page, label) => page.getByLabel(label, { exact: true }
 export const dialogClosed = (page) => page.locator(".dialog").waitFor({ state: "detached" });
 export const row = (page, table, text) =>
   page.getByRole("table", { name: table, exact: true }).getByRole("row").filter({ hasText: text });
+export const listItem = (page, list, text) =>
+  page.getByRole("list", { name: list, exact: true }).getByRole("listitem").filter({ hasText: text });
 
 /** Selects the option of a select or a picker that starts with `text`. */
 export async function choose(page, label, text) {

@@ -14,6 +14,7 @@ import {
   dialogClosed,
   field,
   link,
+  listItem,
   row,
   settled,
   submitDialog,
@@ -159,10 +160,8 @@ await runArea((area) => {
         await task(async () => {
           await link(page.locator(".sidebar"), "Backups").click();
           await button(page, "Restore to before the deletion of ConfigMap prices").click();
-          await page
-            .getByRole("list", { name: "Changes that are undone" })
-            .getByText("ConfigMap web/later was created")
-            .waitFor();
+          await listItem(page, "Planned changes", "Create configmaps web/prices").waitFor();
+          await listItem(page, "Planned changes", "Delete configmaps web/later").waitFor();
           await page.getByText(/^This writes \d+ objects? from .*, and deletes \d+ objects?\./).waitFor();
           await field(page, "Type demo to confirm").fill("demo");
           await submitDialog(page, "Restore");

@@ -1,5 +1,5 @@
 import { afterEach, expect, test, vi } from "vitest";
-import { restore } from "./calls";
+import { restore, resume } from "./calls";
 
 afterEach(() => {
   vi.unstubAllGlobals();
@@ -28,4 +28,19 @@ test.each([
     await restore(org, cluster, { point, with_rbac: false }).catch(() => {});
   }
   expect(keys.map((key) => keys.indexOf(key))).toEqual(expected);
+});
+
+test.each<[string, object[], string]>([
+  ["is repeated until it is complete", [{}, {}, { is_complete: true }], "done"],
+  ["stops at a failure", [{}, { failures: ["a webhook refused"] }], "a webhook refused"],
+  ["gives up if it never completes", Array.from({ length: 100 }, () => ({})), "Resume again for the rest."],
+])("a resume %s", async (_, reports, expected) => {
+  const keys = new Set<string | null>();
+  vi.stubGlobal("fetch", async (_url: string, init: RequestInit) => {
+    keys.add(new Headers(init.headers).get("idempotency-key"));
+    return Response.json({ is_complete: false, failures: [], ...reports[keys.size - 1] });
+  });
+  const outcome = await resume("o", "c", {}).then(() => "done", String);
+  expect(outcome).toContain(expected);
+  expect(keys.size).toBe(reports.length);
 });

@@ -1,6 +1,6 @@
 /** One function per REST API call. Pages that only show and edit a resource name its path instead (`pages/Resource.tsx`). */
 
-import { request } from "./http";
+import { ApiError, request } from "./http";
 import type {
   AcceptInvitation,
   ApiToken,
@@ -40,6 +40,8 @@ import type {
   RestoreCluster,
   RestorePreview,
   RestoreResult,
+  ResumeCluster,
+  ResumeReport,
   Role,
   Session,
   ShardInfo,
@@ -192,21 +194,34 @@ async function requestRestore(at: string, how: "restore" | "undelete", body: unk
   return restored;
 }
 
-const preview = (o: string, c: string, how: "restore" | "undelete" | "fork", fields: Record<string, unknown>) => {
+const preview = <T = RestorePreview>(o: string, c: string, how: string, fields: Record<string, unknown>) => {
   const query = new URLSearchParams(Object.entries(fields).map(([name, value]) => [name, String(value)]));
-  return request<RestorePreview>(`${cluster(o, c)}/${how}-preview?${query}`);
+  return request<T>(`${cluster(o, c)}/${how}-preview?${query}`);
 };
 export const previewRestore = (o: string, c: string, body: RestoreCluster) => preview(o, c, "restore", { ...body });
 export const previewUndelete = (o: string, c: string, body: Undelete) => preview(o, c, "undelete", { ...body });
+export const previewResume = (o: string, c: string, body: ResumeCluster) =>
+  preview<ResumeReport>(o, c, "resume", { ...body });
 /** The fields of a fork on which its preview depends. */
-type ForkChoices = Pick<
-  CreateFork,
-  "point" | "with_volumes" | "allow_outbound" | "allow_public_load_balancers" | "run_jobs" | "share_volumes"
->;
+type ForkChoices = Omit<CreateFork, "source" | "name" | "replicas" | "time_to_live_seconds">;
 export const previewFork = (o: string, c: string, choices: ForkChoices) => preview(o, c, "fork", choices);
 export const restore = (o: string, c: string, body: RestoreCluster) => requestRestore(cluster(o, c), "restore", body);
 export const undelete = (o: string, c: string, body: Undelete) => requestRestore(cluster(o, c), "undelete", body);
 export const fork = (o: string, body: CreateFork) => request<Fork>(`${org(o)}/forks`, { method: "POST", body });
+
+/** One request works for a few seconds, so these take several minutes. */
+const MAX_RESUME_REQUESTS = 100;
+
+/** Repeats the request until everything is resumed, and returns the last report. Throws if an object fails. */
+export async function resume(o: string, c: string, body: ResumeCluster): Promise<ResumeReport> {
+  const unfinished = (detail: string) => new ApiError(409, "Not everything was resumed", detail);
+  for (let sent = 0; sent < MAX_RESUME_REQUESTS; sent++) {
+    const report = await request<ResumeReport>(`${cluster(o, c)}/resume`, { method: "POST", body });
+    if (report.failures.length > 0) throw unfinished(report.failures.join("; "));
+    if (report.is_complete) return report;
+  }
+  throw unfinished("Resume again for the rest.");
+}
 
 export const createNodePool = (o: string, c: string, body: CreateNodePool) =>
   request<NodePool>(`${cluster(o, c)}/nodepools`, { method: "POST", body });

@@ -1,6 +1,20 @@
 /** Puts the console's labels and pages in place of the CLI commands and API fields that the servers' messages name. Pure. */
 
+/** The checkboxes of the request fields that each lift one rule of a copy. The CLI has flags of the same names. */
+export const CONSENT_LABELS = {
+  run_jobs: "Run Jobs",
+  share_volumes: "Share volumes",
+  replace_lost_volumes: "Replace lost volumes",
+  allow_inconsistent_volumes: "Allow inconsistent volumes",
+};
+export type ConsentFlag = keyof typeof CONSENT_LABELS;
+export const CONSENT_FLAGS = Object.keys(CONSENT_LABELS) as ConsentFlag[];
+
 const RULES: readonly (readonly [RegExp, string])[] = [
+  ...CONSENT_FLAGS.map((flag): [RegExp, string] => [
+    new RegExp(`--${flag.replaceAll("_", "-")}`, "g"),
+    `“${CONSENT_LABELS[flag]}”`,
+  ]),
   [/config\.autoscaling\.min_size/g, "“Minimum machines”"],
   [/\ballow_local_volume_loss\b/g, "“Allow deleting local volumes”"],
   [/\bmax_unavailable\b/g, "“Missing machines during a replacement”"],
@@ -10,6 +24,7 @@ const RULES: readonly (readonly [RegExp, string])[] = [
   [/\ballowed_sources\b/g, "allowed sources"],
 
   [/in the console or with `roadstead cluster wake`/g, "on its overview"],
+  [/`roadstead cluster resume[^`]*`/g, "“Resume held work”, under Workloads,"],
   [/with `roadstead nodepool boot-log[^`]*`/g, "on the pool's page"],
   [/see `roadstead billing quotas`/g, "see Billing"],
   [/in the console or with `roadstead account [^`]*`/g, "under Account and security"],

@@ -72,3 +72,11 @@ test.each<[string | undefined, Pod["status"] & object, [string, string]?]>([
   const events = event ? [{ metadata, reason: event[0], message: event[1], involvedObject: { uid: "u" } }] : [];
   expect(diagnosePod({ metadata, status }, events)?.summary).toBe(expected);
 });
+
+test.each([
+  ["roadstead.dev/suspended-by-fork", "Resume held work"],
+  ["example.com/quota", "Wait for the controller"],
+])("the advice for the gate %s", (name, expected) => {
+  const pod = { metadata, spec: { schedulingGates: [{ name }] }, status: pending("", "SchedulingGated") };
+  expect(diagnosePod(pod)?.advice).toContain(expected);
+});

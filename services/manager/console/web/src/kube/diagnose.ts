@@ -16,6 +16,9 @@ type Rule = readonly [pattern: RegExp, summary: string, advice: string];
 
 const NO_NODES = ["The cluster has no nodes to run this pod", "Add a node pool, or join a machine."] as const;
 
+/** The scheduling gates with which a copy holds a pod back. */
+const COPY_GATE = /^roadstead\.dev\/(suspended-by-fork|empty-volume|shared-volume|awaits-webhook)$/;
+
 /** The scheduler lists one reason per group of nodes. Reasons that only apply to otherwise suitable nodes come first. */
 const schedulingRules: readonly Rule[] = [
   [/no nodes available|^0\/0 nodes/, ...NO_NODES],
@@ -226,10 +229,13 @@ export function diagnosePod(pod: Pod, events: readonly Event[] = []): Diagnosis 
     return { summary: "The pod ran longer than its deadline", detail: message, advice: "Raise activeDeadlineSeconds." };
   const unscheduled = conditions.find((one) => one.type === "PodScheduled" && one.status === "False");
   if (unscheduled?.reason === "SchedulingGated") {
+    const isHeldByCopy = pod.spec?.schedulingGates?.some(({ name }) => COPY_GATE.test(name));
     return {
       summary: "A scheduling gate holds this pod back",
       detail: unscheduled.message,
-      advice: "Wait for the controller that set the gate, or remove it from schedulingGates.",
+      advice: isHeldByCopy
+        ? "A fork, a restore or an import set the gate. An admin lifts it with “Resume held work”, under Workloads."
+        : "Wait for the controller that set the gate, or remove it from schedulingGates.",
     };
   }
   if (unscheduled && pod[NODE_PROBLEM] === "no-nodes") return { summary: NO_NODES[0], advice: NO_NODES[1] };

@@ -56,9 +56,11 @@ export type Container = { name: string; image?: string; restartPolicy?: string }
 /** Marks a pod whose status the cluster's nodes contradict (`kube/podNodes.ts`). As a symbol, it is in no YAML or JSON. */
 export const NODE_PROBLEM = Symbol("node problem");
 
+type Gate = { name: string };
+
 export type Pod = KubeObject & {
   [NODE_PROBLEM]?: "node-deleted" | "no-nodes";
-  spec?: { nodeName?: string; containers?: Container[]; initContainers?: Container[] };
+  spec?: { nodeName?: string; containers?: Container[]; initContainers?: Container[]; schedulingGates?: Gate[] };
   status?: {
     phase?: string;
     reason?: string;

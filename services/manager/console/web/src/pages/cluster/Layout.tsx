@@ -207,7 +207,7 @@ function ClusterSwitcher({ org, cluster }: { org: string; cluster: Cluster }) {
         urlOf={(name) => `/o/${org}/clusters/${name}`}
         all={{ text: "All clusters", url: `/o/${org}/clusters` }}
       />
-      <ClusterState cluster={cluster} operation={operationsOf(live, cluster)[0]} />
+      <ClusterState cluster={cluster} operations={operationsOf(live, cluster)} />
     </>
   );
 }

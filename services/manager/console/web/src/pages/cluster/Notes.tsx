@@ -12,6 +12,7 @@ import { ConfirmDialog, showErrorToast } from "../../ui/overlays";
 import { useSearchParam } from "../../ui/search";
 import { formatTime } from "../../ui/units";
 import { CANCELLATIONS } from "../activity/cancellation";
+import { withoutForkSteps } from "../activity/forkSteps";
 import { operationTitle } from "../activity/operationTitle";
 import { ClusterSimulatedNote } from "../nodes/SimulatedNote";
 import { QuarantineNote } from "../Quarantine";
@@ -45,7 +46,7 @@ export function ClusterNotes({ mayListNodes }: { mayListNodes: boolean }) {
       {mayListNodes && (
         <ClusterSimulatedNote readyMachines={poolsOf(live, cluster).reduce((sum, pool) => sum + pool.ready, 0)} />
       )}
-      <OperationNotes operations={operationsOf(live, cluster)} />
+      <OperationNotes operations={withoutForkSteps(operationsOf(live, cluster))} />
       {revision && (
         <Note tone="busy">
           <div className="operation">

@@ -59,7 +59,7 @@ function Outcome({ of, onDone }: DoneProps & { of: RestoreResult }) {
           and {of.deleted} deleted.{" "}
           {of.rbac_withheld > 0 && `${of.rbac_withheld} roles and bindings differed and were left unchanged. `}
           {!!of.lost_volumes &&
-            `${counted(of.lost_volumes, "claim")} may have no volume. Delete a claim only if its pod does not start.`}
+            `${counted(of.lost_volumes, "claim")} may have no volume. “Resume held work”, under Workloads, can replace lost volumes.`}
         </span>
         <RestoreButton moment={{ point: String(of.previous_revision), text: "before that restore" }} onDone={onDone}>
           Undo the restore

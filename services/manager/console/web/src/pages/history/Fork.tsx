@@ -1,7 +1,7 @@
 /** The dialog that forks a cluster. Its preview follows the choices. */
 
 import { useNavigate } from "@tanstack/react-router";
-import { useState } from "react";
+import { useEffect, useState } from "react";
 import * as calls from "../../api/calls";
 import type { CreateFork } from "../../api/types";
 import { liveOf } from "../../live";
@@ -10,22 +10,27 @@ import { Button, TextField } from "../../ui/basics";
 import { CheckField } from "../../ui/controls";
 import { Fields } from "../../ui/FieldInputs";
 import { type FieldSpec, withoutUnset } from "../../ui/fields";
-import { Loaded } from "../../ui/layout";
 import { FormDialog, useReview } from "../../ui/overlays";
 import { DAY, HOUR } from "../../ui/units";
 import { useCluster } from "../cluster/context";
 import { NAME_RULES } from "../commonFields";
-import { type Moment, PreviewWarnings, previewOrError, volumeConsent } from "./Restore";
+import type { Consent } from "./ConsentFields";
+import { PlanPreview } from "./PlanPreview";
+import { previewedPoint, previewOrError } from "./previews";
+import type { Moment } from "./Restore";
+
+/** Each preview replays the backup, so wait until the user stops typing. */
+const TYPING_DELAY_MS = 400;
 
 const sizeFields: readonly FieldSpec[] = [
   {
     name: "nodes",
     label: "Nodes",
     type: "number",
-    min: 1,
+    min: 0,
     max: 1000,
     empty: "None",
-    hint: "They are like those of this cluster's first node pool. Without nodes, no pod runs.",
+    hint: "The fork gets the node pools and zones that its pods need, with at least this many machines in all.",
   },
   {
     name: "time_to_live_seconds",
@@ -36,7 +41,7 @@ const sizeFields: readonly FieldSpec[] = [
   },
 ];
 
-/** The options that each lift one limit of a fork, with their consequences. */
+/** The options that each lift one part of a fork's confinement, with their consequences. */
 const PERMISSIONS = [
   ["allow_outbound", "Allow outbound connections", "Pods can then use the Secrets to charge cards or send mail."],
   ["allow_public_load_balancers", "Allow public load balancers", "The copy is then as public as this cluster."],
@@ -44,12 +49,6 @@ const PERMISSIONS = [
     "allow_unconfined_pods",
     "Start pods that cannot be confined",
     "Privileged pods and those on the host's network then start, and can reach the outside.",
-  ],
-  ["run_jobs", "Run Jobs and CronJobs", "They then do their work a second time."],
-  [
-    "share_volumes",
-    "Share storage that cannot be copied",
-    "The fork can then change this cluster's data on storage such as NFS.",
   ],
 ] as const;
 
@@ -79,18 +78,23 @@ function ForkDialog({ moment: { point, text }, onClose }: { moment: Moment; onCl
     onChange: (checked: boolean) => setFlags({ ...flags, [name]: checked }),
   });
 
-  const { allow_unconfined_pods: _, ...previewed } = flags;
-  const choices = { point, ...previewed };
+  const [consent, setConsent] = useState<Consent>({});
+  const [nodes, setNodes] = useState(size.nodes);
+  useEffect(() => {
+    const timer = setTimeout(() => setNodes(size.nodes), TYPING_DELAY_MS);
+    return () => clearTimeout(timer);
+  }, [size.nodes]);
+
+  const choices = { point, ...(typeof nodes === "number" && { nodes }), ...flags, ...consent };
   const preview = useReview(true, () => previewOrError(calls.previewFork(org, cluster.id, choices)), choices);
 
   const fork = async (form: FormData) => {
     const forked = await calls.fork(org, {
       source: cluster.id,
       name: String(form.get("name")).trim(),
-      point,
       ...withoutUnset(size),
-      ...flags,
-      ...volumeConsent(form),
+      ...choices,
+      point: previewedPoint(point, preview.data),
     });
     liveOf(org).put({ type: "cluster", value: forked.cluster });
     await navigate({ to: "/o/$org/clusters/$cluster", params: { org, cluster: forked.cluster.name } });
@@ -100,7 +104,7 @@ function ForkDialog({ moment: { point, text }, onClose }: { moment: Moment; onCl
       wide
       title={`Fork ${cluster.name} ${text}`}
       submit="Fork"
-      disabled={!preview.data}
+      disabled={!preview.data || nodes !== size.nodes}
       onSubmit={fork}
       onClose={onClose}
     >
@@ -123,9 +127,7 @@ function ForkDialog({ moment: { point, text }, onClose }: { moment: Moment; onCl
           ))}
         </div>
       </details>
-      <Loaded query={preview} label="the preview">
-        {(outcome) => outcome && <PreviewWarnings of={outcome} />}
-      </Loaded>
+      <PlanPreview query={preview} consent={consent} onConsent={setConsent} />
     </FormDialog>
   );
 }

@@ -21,3 +21,11 @@ test("each volume has the time of its data and its cost", () => {
 
   expect(render(VOLUME)).toContain("<td>A new snapshot</td><td>No charge from this fleet</td>");
 });
+
+test("a volume has the zone of its copy, and says if its data is not from one moment", () => {
+  expect(render(VOLUME)).toContain("<td>a</td>");
+  expect(render({ ...VOLUME, target_zone: "b" })).toContain("<td>b</td>");
+
+  expect(render({ ...VOLUME, is_consistent: true })).not.toContain("Not from one moment");
+  expect(render({ ...VOLUME, is_consistent: false })).toContain("Not from one moment");
+});

@@ -204,7 +204,7 @@ function Details({ change, kind, offersRestore }: { change: Change; kind: string
           <>
             <ObjectDiff label={`Changes of ${name} in revision ${revision}`} before={before} after={after} />
             <div className="toolbar">
-              {!kube.revision && <Undo change={change} title={`${kind} ${name}`} before={before} />}
+              {!kube.revision && <Undo change={change} title={`${kind} ${name}`} />}
               <Link
                 className="button"
                 {...links.object(resource, { namespace: change.namespace ?? undefined, name }, { at: existedAt })}

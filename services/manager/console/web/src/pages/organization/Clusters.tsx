@@ -13,6 +13,7 @@ import { Icon } from "../../ui/icons";
 import { Heading } from "../../ui/layout";
 import { useSearchParam } from "../../ui/search";
 import { capitalized, formatTime } from "../../ui/units";
+import { withoutForkSteps } from "../activity/forkSteps";
 import { HEALTH_STATES, HealthBadge, healthOf } from "../cluster/HealthBadge";
 import { machineCount } from "../nodes/poolSize";
 
@@ -53,7 +54,7 @@ export default function Clusters() {
       {
         title: "Health",
         value: (one) => healthOf(one).state,
-        cell: (one) => <ClusterState cluster={one} operation={operationsOf(live, one)[0]} />,
+        cell: (one) => <ClusterState cluster={one} operations={operationsOf(live, one)} />,
       },
       { title: "Reason", value: (one) => capitalized(forConsole(healthOf(one).message ?? "")) },
       { title: "Version", value: (one) => one.kubernetes_version },
@@ -104,7 +105,8 @@ export default function Clusters() {
   );
 }
 
-export function ClusterState({ cluster, operation }: { cluster: Cluster; operation: Operation | undefined }) {
+export function ClusterState({ cluster, operations }: { cluster: Cluster; operations: readonly Operation[] }) {
+  const [operation] = withoutForkSteps(operations);
   const running = operation?.state === "running" && operation.kind.startsWith("cluster.") ? operation : undefined;
   return (
     <>

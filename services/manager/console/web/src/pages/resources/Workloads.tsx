@@ -17,6 +17,7 @@ import { ageColumn, compareNames, labelText, NameLink } from "./columns";
 import { Collection } from "../cluster/Collection";
 import { useLinks } from "../cluster/links";
 import { NamespaceSelect, useNamespace } from "../cluster/NamespaceSelect";
+import { ResumeButton } from "../history/Resume";
 
 const columns: readonly Column<WorkloadRow>[] = [
   {
@@ -95,6 +96,7 @@ export default function Workloads() {
   const actions = (
     <>
       <NamespaceSelect />
+      <ResumeButton namespace={namespace} />
       <DeployButton variant="primary" />
     </>
   );
