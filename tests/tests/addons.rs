@@ -68,6 +68,44 @@ fn an_addon_is_installed_upgraded_and_removed() -> Result<()> {
     kubectl.ok("get ingressclass traefik").map(drop)
 }
 
+#[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
+fn a_new_cluster_gets_its_pool_and_kubeconfig_although_its_addon_fails_to_download() -> Result<()> {
+    let server = WebhookServer::start("127.0.0.1:0".parse()?, &["127.0.0.1"], |path, _| manifest(path))?;
+    let extra_args = vec!["--egress-allow".to_owned(), server.address.to_string()];
+    let fleet = TestFleet::start(FleetOptions { extra_args, ..FleetOptions::default() })?;
+
+    // The manifest does not have this digest.
+    let url = format!("https://{}/1", server.address);
+    let manifests = json!([{"version": "1", "url": url, "sha256": "0".repeat(64)}]);
+    let ca_pem = String::from_utf8(base64::engine::general_purpose::STANDARD.decode(&server.ca_base64)?)?;
+    let entry = json!({"name": "hello", "default_version": "1", "manifests": manifests, "ca_pem": ca_pem});
+    let file = fleet.data().join("addon.json");
+    std::fs::write(&file, entry.to_string())?;
+    fleet.cli(&format!("fleet addon set {}", file.display()))?;
+
+    let kubeconfig = fleet.data().join("shop.kubeconfig");
+    let mut create = fleet.command("cluster");
+    create.args("create shop --org demo --addon hello --nodes 0 --connect".split(' '));
+    create.env("KUBECONFIG", &kubeconfig).env("ROADSTEAD_CONFIG", fleet.data().join("client"));
+    let output = create.output()?;
+
+    let error = String::from_utf8(output.stderr)?;
+    ensure!(output.status.code() == Some(1), "{error}");
+    for expected in [
+        "cluster shop was created, but its add-on hello failed",
+        "failed to download",
+        "`roadstead addon install hello --cluster shop --org demo`",
+    ] {
+        ensure!(error.contains(expected), "{error}");
+    }
+
+    let pools = fleet.cli("nodepool list --cluster shop --org demo")?;
+    ensure!(pools.contains("workers"), "{pools}; {error}");
+    ensure!(std::fs::read_to_string(&kubeconfig).context(error)?.contains("shop"));
+    Ok(())
+}
+
 /// Writes the `traefik` on PATH to the file `$1`, as the image that the add-on names. conda-forge's build
 /// needs the dynamic loader, but no library.
 const BUILD_IMAGE: &str = r#"

@@ -1,6 +1,7 @@
 //! Plans a restore, an undelete or a fork without writing it. Any replica can do so, while the controllers run.
 
 mod lists;
+mod new_cluster;
 mod pools;
 
 use std::collections::BTreeSet;
@@ -14,7 +15,7 @@ use fleet_model::backup::{
 };
 use fleet_model::fork_pools::PoolRequest;
 use store_backup::{RestorePoint, RestoredState};
-use store_mvcc::{KeySpace, KeySpaceLimits, Revision};
+use store_mvcc::{KeySpace, Revision};
 use tenant_restore::{PlanWarning, PlannedVolume, RestorePlan};
 
 use self::lists::{ChangeList, list_blocked, list_changes};
@@ -78,8 +79,8 @@ pub(crate) async fn preview(
         PreviewAction::Fork { point, may_raise_quota, machines } => {
             pool_request = machines;
             let past_state = backups.read(&job, id, hosted, to_restore_point(point)).await?;
-            let empty = Arc::new(KeySpace::new(KeySpaceLimits::DEFAULT));
-            (RestoreKind::Fork { source: id, may_raise_quota }, empty, past_state)
+            let fork = Arc::new(new_cluster::like(&past_state.entries, backups.clock.now()));
+            (RestoreKind::Fork { source: id, may_raise_quota }, fork, past_state)
         }
     };
 

@@ -70,7 +70,7 @@ impl<'a> Author<'a> {
             keys: Vec::new(),
             client_ca_pem: "ca".to_owned(),
             front_proxy_ca_pem: "front".to_owned(),
-            defaults: &[],
+            defaults: tenant_auth::policy::default_objects(),
             dual_stack: false,
         };
         cluster.group.write(bootstrap::command(&options).unwrap()).await.unwrap();
@@ -217,7 +217,11 @@ async fn check_in_place(
     Some(actual)
 }
 
-/// A fork does not exist yet, so its preview lists all that it gets as new, also the objects that every cluster has.
+/// Returns the key of a default object that the source of each fork lacks.
+fn removed_default() -> StoreKey {
+    StoreKey::new("clusterroles", "view")
+}
+
 async fn check_fork(
     backups: &BackupService,
     source: &TestCluster,
@@ -242,14 +246,9 @@ async fn check_fork(
     restore::start(backups, &fork, job, RestorePoint::Revision(Revision(revision))).await.expect(&case);
 
     let after = objects(&fork);
-    let mut expected = listed(&preview);
-    expected.retain(|(_, key)| {
-        after.get(key).is_none_or(|entry| before.get(key).is_none_or(|own| own.modified != entry.modified))
-    });
-    let as_new =
-        |(action, key)| (if action == ChangeAction::Update { ChangeAction::Create } else { action }, key);
-    let actual: Changes = difference(&before, &after).into_iter().map(as_new).collect();
-    assert_eq!(expected, actual, "{case}");
+    let actual = difference(&before, &after);
+    assert_eq!(listed(&preview), actual, "{case}");
+    assert!(actual.contains(&(ChangeAction::Delete, removed_default())), "{case}");
 
     // The fork has no nodes, and each workload needs the Secret of its own name.
     let to_reason = |key: &StoreKey| match &*key.collection {
@@ -275,6 +274,7 @@ async fn a_preview_lists_exactly_the_changes_that_then_happen() {
         let mut random = StdRng::seed_from_u64(seed);
         let (backups, cluster, _directory) = start();
         let author = Author::bootstrap(&cluster).await;
+        cluster.write([delete_op(&removed_default())]).await;
         backups.flush(&cluster).await.unwrap();
 
         let mut revisions = Vec::new();

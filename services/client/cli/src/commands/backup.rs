@@ -1,15 +1,15 @@
 //! `roadstead cluster restore-points|restore|fork`, `roadstead history undelete` and `roadstead fleet verify-backups`.
 
 use anyhow::{Result, ensure};
-use base_ids::OperationId;
-use client_rest::{ClientError, ManagerClient};
+use base_ids::{OperationId, Slug};
+use client_rest::ManagerClient;
 use fleet_model::backup::{
-    CreateFork, Fork, RequestedPoint, RestoreCluster, RestorePreview, RestoreResult, RestoreTarget,
-    RestoreWindow, Undelete, VerifiedBackup,
+    CreateFork, Fork, RequestedPoint, RestoreChoices, RestoreCluster, RestorePreview, RestoreResult,
+    RestoreTarget, RestoreWindow, Undelete, VerifiedBackup,
 };
 
 use super::confirm::counted;
-use super::restore_preview::{Change, Decision, report_lost_volumes, review};
+use super::restore_preview::{Change, Decision, PreviewResult, report_lost_volumes, review};
 use super::{FleetSession, TargetCluster, wait};
 use crate::args::{BackupCommand, ForkArgs, OutputFormat, PreviewArgs};
 use crate::output::{TableColumns, print_list, print_result, print_stderr};
@@ -90,20 +90,14 @@ pub(super) async fn run_backup_command(fleet: &FleetSession, command: BackupComm
                 allow_inconsistent_volumes: preview_args.allow_inconsistent_volumes,
             };
             let preview = client.preview_restore(org, cluster, &request).await;
-            // Only `latest` can name another state by the time that the user confirms. A time is not replaced, because
-            // a cluster that has lost data uses some revisions twice.
-            let point = match (&preview, to) {
-                (Ok(preview), RequestedPoint::State(RestoreTarget::Latest)) => {
-                    RestoreTarget::Revision(preview.point.revision).into()
-                }
-                _ => to,
-            };
-            let decision = review(Change::Restore, preview, &preview_args, output_args.output)?;
+            let replacing = RestoreCluster { replace_lost_volumes: true, ..request.clone() };
+            let with_new_volumes = client.preview_restore(org, cluster, &replacing);
+            let decision =
+                review(Change::Restore, preview, with_new_volumes, &preview_args, output_args.output).await?;
             let Decision::Proceed { replace_lost_volumes } = decision else { return Ok(()) };
 
-            let result = client
-                .restore(org, cluster, &RestoreCluster { point, replace_lost_volumes, ..request })
-                .await?;
+            let result =
+                client.restore(org, cluster, &RestoreCluster { replace_lost_volumes, ..request }).await?;
             report_lost_volumes(result.lost_volumes);
             if result.rbac_withheld > 0 {
                 print_stderr(&format!(
@@ -140,12 +134,14 @@ async fn fork(fleet: &FleetSession, args: ForkArgs) -> Result<()> {
 
     let preview = client.preview_fork(&org, &source, request.point, request.choices(), request.nodes).await;
     let point = preview.as_ref().map_or(request.point, |preview| previewed_point(request.point, preview));
-    let decision = review(Change::Fork, preview, &args.preview_args, output)?;
+    let replacing = RestoreChoices { replace_lost_volumes: true, ..request.choices() };
+    let with_new_volumes = client.preview_fork(&org, &source, point, replacing, request.nodes);
+    let decision = review(Change::Fork, preview, with_new_volumes, &args.preview_args, output).await?;
     let Decision::Proceed { replace_lost_volumes } = decision else { return Ok(()) };
     let mut fork = client.fork(&org, &CreateFork { point, replace_lost_volumes, ..request }).await?;
 
     let subject = format!("cluster {} from {}", fork.cluster.name, fork.point);
-    let operations = unfinished_operations(&fork);
+    let operations = unfinished_operations(client, &org, &fork, args.nodes.is_some()).await?;
     if let Some(id) = operations.last().filter(|_| !args.wait.wait) {
         return print_result(
             output,
@@ -184,14 +180,24 @@ fn previewed_point(requested: RequestedPoint, preview: &RestorePreview) -> Reque
 }
 
 /// Returns the operations to wait for. There are several only in a fleet that may still run release 0.2.0.
-fn unfinished_operations(fork: &Fork) -> Vec<OperationId> {
+async fn unfinished_operations(
+    client: &ManagerClient,
+    org: &Slug,
+    fork: &Fork,
+    has_pools: bool,
+) -> Result<Vec<OperationId>> {
     let creation = fork.cluster.operation.filter(|id| Some(*id) != fork.volumes_operation);
-    let steps: Vec<OperationId> =
-        [creation, fork.volumes_operation, fork.nodes_operation].into_iter().flatten().collect();
+    let mut steps: Vec<OperationId> = [creation, fork.volumes_operation].into_iter().flatten().collect();
     match fork.operation {
-        Some(operation) if !steps.is_empty() => vec![operation],
-        _ => steps,
+        // A pool may have failed already, so `nodes_operation` does not tell whether the fork is complete.
+        Some(operation) if has_pools || !steps.is_empty() => return Ok(vec![operation]),
+        None if has_pools => {
+            let pools = client.node_pools(org, fork.cluster.id).await?;
+            steps.extend(pools.iter().filter_map(|pool| pool.operation));
+        }
+        _ => {}
     }
+    Ok(steps)
 }
 
 fn describe_restore(target: &TargetCluster, result: &RestoreResult) -> String {
@@ -210,11 +216,13 @@ pub(super) async fn undelete(
     client: &ManagerClient,
     target: &TargetCluster,
     request: Undelete,
-    preview: Result<RestorePreview, ClientError>,
+    preview: PreviewResult,
     preview_args: &PreviewArgs,
     output: OutputFormat,
 ) -> Result<()> {
-    let decision = review(Change::Undelete, preview, preview_args, output)?;
+    let replacing = Undelete { replace_lost_volumes: true, ..request.clone() };
+    let with_new_volumes = client.preview_undelete(&target.org, &target.cluster, &replacing);
+    let decision = review(Change::Undelete, preview, with_new_volumes, preview_args, output).await?;
     let Decision::Proceed { replace_lost_volumes } = decision else { return Ok(()) };
 
     let request = Undelete { replace_lost_volumes, ..request };

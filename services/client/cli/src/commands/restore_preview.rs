@@ -35,13 +35,17 @@ pub(super) enum Decision {
     },
 }
 
-/// Shows the preview, and returns the user's decision.
+pub(super) type PreviewResult = Result<RestorePreview, ClientError>;
+
+/// Shows the preview, and returns the user's decision. `with_new_volumes` is the same preview with
+/// `replace_lost_volumes`. It runs only if the user agrees to new volumes at the prompt.
 ///
 /// # Errors
 /// Fails if the change would fail, or if the user declines or cannot be asked.
-pub(super) fn review(
+pub(super) async fn review(
     change: Change,
-    preview: Result<RestorePreview, ClientError>,
+    preview: PreviewResult,
+    with_new_volumes: impl Future<Output = PreviewResult>,
     args: &PreviewArgs,
     output: OutputFormat,
 ) -> Result<Decision> {
@@ -51,41 +55,67 @@ pub(super) fn review(
         return Ok(Decision::Stop);
     }
 
+    let can_ask = !args.confirm.yes && !args.consent.replace_lost_volumes && std::io::stdin().is_terminal();
+    let offer_new_volumes = |count: u64| -> Result<bool> {
+        if can_ask {
+            let claims = counted(count, "claim");
+            let question = format!("Type yes to give {claims} new, empty volumes, or press Enter not to: ");
+            return Ok(prompt_line(&question)? == "yes");
+        }
+        if change == Change::Fork {
+            report_lost_volumes(count);
+        }
+        Ok(false)
+    };
+    let (preview, has_agreed) =
+        choose_plan(change, preview, with_new_volumes, args.confirm.yes, offer_new_volumes).await?;
+
+    if needs_confirmation(change, preview.as_ref()) {
+        confirm(&args.confirm, if change == Change::Restore { "restore the cluster" } else { "undelete" })?;
+    }
+    Ok(Decision::Proceed { replace_lost_volumes: args.consent.replace_lost_volumes || has_agreed })
+}
+
+/// Returns the preview of the plan that will run, and true if the user has agreed to new volumes. Those change the plan,
+/// because more workloads start, and a fork may need more machines for them.
+async fn choose_plan(
+    change: Change,
+    preview: PreviewResult,
+    with_new_volumes: impl Future<Output = PreviewResult>,
+    is_confirmed: bool,
+    offer_new_volumes: impl FnOnce(u64) -> Result<bool>,
+) -> Result<(Option<RestorePreview>, bool)> {
+    let preview = show(change, preview, is_confirmed)?;
+    let lost_volumes = preview.as_ref().map_or(0, |preview| preview.lost_volumes);
+    if lost_volumes == 0 || !offer_new_volumes(lost_volumes)? {
+        return Ok((preview, false));
+    }
+
+    print_stderr("Planning again with new volumes…");
+    let preview = with_new_volumes.await;
+    Ok((show(change, preview, is_confirmed)?, true))
+}
+
+/// Prints a preview before a change. Returns `None` if the fleet has failed to compute it.
+fn show(change: Change, preview: PreviewResult, is_confirmed: bool) -> Result<Option<RestorePreview>> {
     // A preview has less time than the change, so after a slow one the user may still confirm a restore.
     let preview = match preview {
         Err(ClientError::Problem(problem)) if problem.status >= 500 => {
             print_stderr(&format!("warning: failed to preview the change: {}", sanitize(&problem.detail)));
-            None
+            return Ok(None);
         }
-        other => Some(other?),
+        other => other?,
     };
 
-    let can_ask = !args.confirm.yes && std::io::stdin().is_terminal();
-    let must_confirm = needs_confirmation(change, preview.as_ref());
-    let mut replace_lost_volumes = args.consent.replace_lost_volumes;
-    if let Some(preview) = &preview {
-        if must_confirm && !args.confirm.yes {
-            print_stderr(&summary(preview));
-            count_changes(preview).iter().for_each(|line| print_stderr(line));
-        }
-        preview.warnings.iter().for_each(|warning| print_stderr(&describe_warning(warning)));
-        describe_volumes(preview).iter().for_each(|text| print_stderr(text));
-        describe_pools(preview).iter().for_each(|text| print_stderr(text));
-        describe_blocked(preview, MAX_SHOWN_WORKLOADS).iter().for_each(|line| print_stderr(line));
-
-        if can_ask && preview.lost_volumes > 0 {
-            let claims = counted(preview.lost_volumes, "claim");
-            let question = format!("Type yes to give {claims} new, empty volumes, or press Enter not to: ");
-            replace_lost_volumes = prompt_line(&question)? == "yes";
-        } else if preview.lost_volumes > 0 && change == Change::Fork {
-            report_lost_volumes(preview.lost_volumes);
-        }
+    if !is_confirmed && needs_confirmation(change, Some(&preview)) {
+        print_stderr(&summary(&preview));
+        count_changes(&preview).iter().for_each(|line| print_stderr(line));
     }
-
-    if must_confirm {
-        confirm(&args.confirm, if change == Change::Restore { "restore the cluster" } else { "undelete" })?;
-    }
-    Ok(Decision::Proceed { replace_lost_volumes })
+    preview.warnings.iter().for_each(|warning| print_stderr(&describe_warning(warning)));
+    describe_volumes(&preview).iter().for_each(|text| print_stderr(text));
+    describe_pools(&preview).iter().for_each(|text| print_stderr(text));
+    describe_blocked(&preview, MAX_SHOWN_WORKLOADS).iter().for_each(|line| print_stderr(line));
+    Ok(Some(preview))
 }
 
 /// Says how to start the workloads whose claims are left without a volume.
@@ -301,6 +331,20 @@ mod tests {
 
     fn warnings() -> Value {
         json!([{"category": "data", "reason": "X", "message": "It is gone.", "count": 3, "objects": ["pods a/\u{1b}[2J"]}])
+    }
+
+    #[tokio::test]
+    async fn the_plan_with_new_volumes_is_previewed_once_the_user_agrees_to_them() {
+        for (lost_volumes, agrees, expected) in
+            [(1, true, (2, true)), (1, false, (1, false)), (0, true, (1, false))]
+        {
+            let first = RestorePreview { lost_volumes, ..preview(1, json!([])) };
+            let second = async { Ok(preview(2, json!([]))) };
+
+            let (plan, has_agreed) =
+                choose_plan(Change::Restore, Ok(first), second, false, |_| Ok(agrees)).await.unwrap();
+            assert_eq!((plan.unwrap().deleted, has_agreed), expected, "{lost_volumes} {agrees}");
+        }
     }
 
     #[test]

@@ -4,6 +4,7 @@ use base_ids::ClusterId;
 use base_net::pki::Ca;
 use dev_fake_cell::{FakeCell, FakeResponse};
 use fleet_model::{Machine, MachineState};
+use manager_core::settings;
 use manager_db::{DatabaseUrl, ManagerDb, sql};
 use serde_json::{Value, json};
 use tonic::Code;
@@ -245,6 +246,26 @@ async fn snapshots_that_are_not_from_one_moment_fail_the_fork() {
     source
         .wait_for_operation(&operation, "failed", "the node cannot pause; --allow-inconsistent-volumes")
         .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_fork_has_only_the_operations_of_its_steps_until_the_upgrade_is_finalized() {
+    let dir = tempfile::tempdir().unwrap();
+    let source = Box::pin(SourceFleet::start(&dir)).await;
+    source.db().run(sql("UPDATE fleet_settings SET data_format = 3")).await.unwrap();
+    settings::reload(&source.fleet.harness.manager.state).await.unwrap();
+
+    let fork = source.fork(json!({"nodes": 1})).await.expect_status(201);
+    assert!(fork.body["operation"].is_null(), "{fork:?}");
+    let operations = source.db().creation_operations(id_of(&fork)).await.unwrap();
+    let mut kinds: Vec<&str> = operations.iter().map(|operation| operation.kind.as_str()).collect();
+    kinds.sort_unstable();
+    assert_eq!(kinds, ["cluster.create", "nodepool.create", "nodepool.create", "volumes.copy"]);
+
+    source.set_copy_progress(json!("finished"));
+    source.join_machines(id_of(&fork)).await;
+    source.wait_for_operation(&fork.text("volumes_operation"), "succeeded", "volumes copied: 1").await;
+    source.wait_for_operation(&fork.text("nodes_operation"), "succeeded", "joined").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -97,7 +97,7 @@ impl ForkWorkloads {
         };
         let source_pods = SourcePods::read(past);
 
-        // A fork begins empty, so its plan writes every object.
+        // The plan of a fork writes every object, because even a default one gets the UID of its source.
         for op in &plan.ops {
             pace();
             let WriteOp::Put { key, value, .. } = op else { continue };
