@@ -176,4 +176,17 @@ mod tests {
             assert_eq!(serde_json::to_string(&request).unwrap(), expected);
         }
     }
+
+    /// A manager of release 0.2.0 refuses `pause_writes`, even if it is null.
+    #[test]
+    fn request_names_no_setting_that_is_unset() {
+        for pause_writes in [None, Some(false)] {
+            let mut request: CreateCluster = serde_json::from_str(r#"{"name":"a"}"#).unwrap();
+            request.spec.settings.volume_snapshots.pause_writes = pause_writes;
+
+            let sent = serde_json::to_string(&request).unwrap();
+            assert_eq!(sent.contains("pause_writes"), pause_writes.is_some(), "{sent}");
+            assert_eq!(serde_json::from_str::<CreateCluster>(&sent).unwrap(), request);
+        }
+    }
 }

@@ -145,7 +145,11 @@ impl ClusterSpec {
         if let Value::Object(fields) = &mut fields {
             fields.retain(|name, value| defaults.get(name) != Some(&*value));
         }
-        fields.serialize(serializer)
+
+        // The settings are sent as a whole. A patch drops its nulls, which mean the default too.
+        let mut request = Value::Null;
+        crate::merge_patch::apply(&mut request, &fields);
+        request.serialize(serializer)
     }
 }
 
