@@ -1,10 +1,94 @@
-//! The annotations with which a claim keeps matching its manifest after a copy has given it another volume.
+//! Gives a claim another volume, and keeps its manifest applicable although most of a claim's spec is immutable.
 //!
-//! Any user who can write a claim can set them, and gains nothing by that.
+//! Any user who can write a claim can set these annotations. They can only keep that claim's fields as they are, or make
+//! it start empty.
 
-/// The first `spec.volumeName` that the claim had. An update that asks for this name leaves the present one, so a
-/// manifest with it still applies.
+use api_machinery::Document;
+use serde_json::{Map, Value};
+
+use crate::object::{ANNOTATIONS, set_key};
+
+/// The first `spec.volumeName` that the claim had. See [`original_fields`].
 pub const ORIGINAL_VOLUME_ANNOTATION: &str = "disk.roadstead.dev/original-volume-name";
+
+/// The first values of the fields that [`request_empty_volume`] has changed, as a JSON object.
+const ORIGINAL_SPEC_ANNOTATION: &str = "disk.roadstead.dev/original-spec";
+const CHANGEABLE_FIELDS: [&str; 4] = ["dataSource", "dataSourceRef", "selector", CLASS];
+const CLASS: &str = "storageClassName";
 
 /// A claim with this annotation gets an empty cloud or `local-path` volume, although it has a data source. The value is `true`.
 pub const IGNORE_DATA_SOURCE_ANNOTATION: &str = "disk.roadstead.dev/ignore-data-source";
+
+const CLOUD_CLASS: &str = "cloud";
+const CLOUD_DRIVER: &str = "disk.roadstead.dev";
+const LOCAL_PATH_PROVISIONER: &str = "roadstead.dev/local-path";
+const NO_PROVISIONER: &str = "kubernetes.io/no-provisioner";
+
+/// Returns the fields of a claim's spec that a copy has changed, with their first values. An update that asks for such a
+/// value leaves the present one, so a manifest with it still applies.
+pub fn original_fields(claim: &Document) -> Map<String, Value> {
+    let mut fields = original_spec(claim);
+    if let Some(volume) = claim.annotation(ORIGINAL_VOLUME_ANNOTATION) {
+        fields.insert("volumeName".to_owned(), volume.into());
+    }
+    fields
+}
+
+fn original_spec(claim: &Document) -> Map<String, Value> {
+    let recorded =
+        claim.annotation(ORIGINAL_SPEC_ANNOTATION).and_then(|text| serde_json::from_str(text).ok());
+    let mut fields: Map<String, Value> = recorded.unwrap_or_default();
+    fields.retain(|field, _| CHANGEABLE_FIELDS.contains(&field.as_str()));
+    fields
+}
+
+/// Changes a new, unbound claim so that a provisioner gives it an empty volume.
+///
+/// `lost_driver` is the CSI driver of the volume that it replaces, or empty. `provisioner_of` returns the provisioner of
+/// the StorageClass with a name, if the cluster has that class.
+pub fn request_empty_volume(
+    claim: &mut Document,
+    lost_driver: &str,
+    provisioner_of: impl Fn(&str) -> Option<String>,
+) {
+    // A class in the legacy annotation takes precedence, and cannot change.
+    let legacy_class = claim.annotation("volume.beta.kubernetes.io/storage-class");
+    let may_change_class = legacy_class.is_none();
+    let mut provisioner = legacy_class.or(claim.get_str("spec.storageClassName")).and_then(&provisioner_of);
+
+    // A claim for a hand-written volume has a class that provisions nothing. Without one, it gets the default class.
+    if may_change_class && provisioner.as_deref().is_none_or(|name| name == NO_PROVISIONER) {
+        if lost_driver == CLOUD_DRIVER && provisioner_of(CLOUD_CLASS).as_deref() == Some(CLOUD_DRIVER) {
+            remove_field(claim, CLASS);
+            claim.set("spec.storageClassName", CLOUD_CLASS);
+            provisioner = Some(CLOUD_DRIVER.to_owned());
+        } else if provisioner.is_none() {
+            remove_field(claim, CLASS);
+        }
+    }
+
+    // Provisioners refuse a claim with a selector.
+    if provisioner.as_deref() != Some(NO_PROVISIONER) {
+        remove_field(claim, "selector");
+    }
+
+    if claim.get("spec.dataSource").is_none() && claim.get("spec.dataSourceRef").is_none() {
+        return;
+    }
+    if matches!(provisioner.as_deref(), None | Some(CLOUD_DRIVER | LOCAL_PATH_PROVISIONER)) {
+        set_key(claim, ANNOTATIONS, IGNORE_DATA_SOURCE_ANNOTATION, "true");
+    } else {
+        // Another driver does not know the annotation, and would wait forever for a source that is gone.
+        remove_field(claim, "dataSource");
+        remove_field(claim, "dataSourceRef");
+    }
+}
+
+/// Removes a field of the claim's spec, and records its first value.
+fn remove_field(claim: &mut Document, field: &str) {
+    let Some(value) = claim.remove(&format!("spec.{field}")) else { return };
+
+    let mut originals = original_spec(claim);
+    originals.entry(field).or_insert(value);
+    set_key(claim, ANNOTATIONS, ORIGINAL_SPEC_ANNOTATION, &Value::Object(originals).to_string());
+}

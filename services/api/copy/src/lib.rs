@@ -35,7 +35,9 @@ mod tokens;
 mod webhooks;
 mod work;
 
-pub use claims::{IGNORE_DATA_SOURCE_ANNOTATION, ORIGINAL_VOLUME_ANNOTATION};
+pub use claims::{
+    IGNORE_DATA_SOURCE_ANNOTATION, ORIGINAL_VOLUME_ANNOTATION, original_fields, request_empty_volume,
+};
 pub use kind::{Consent, CopyKind, CopyRules};
 pub use locks::{LEADER_ANNOTATION, ReleasedLock, declared_lease, is_temporary_hook, release_lock};
 pub use marks::{
@@ -47,7 +49,9 @@ pub use object::{api_group, built_in_kind, is_built_in_group, pod_spec, pod_spec
 pub use state::{
     SNAPSHOT_MIRROR_LABEL, is_declared, is_runtime_state, is_snapshot_mirror, runtime_state_test,
 };
-pub use storage::{hold_claim, is_reserved, protect_source, reserve_volume, share_volume};
+pub use storage::{
+    RETAINED_ANNOTATION, hold_claim, is_reserved, protect_source, reserve_volume, retain_volume, share_volume,
+};
 pub use tokens::{is_automatic_token, is_join_token, is_token_secret, renew_token};
 pub use webhooks::{
     AWAITS_SERVER_ANNOTATION, ServiceName, admission_webhooks, awaited_servers, called_services,

@@ -6,6 +6,11 @@ use serde_json::json;
 use crate::kind::CopyRules;
 use crate::marks::{Hold, SHARED_VOLUME_ANNOTATION};
 use crate::object::{ANNOTATIONS, api_group, built_in_kind, remove_key, set_key};
+use crate::state::is_declared;
+
+/// A PersistentVolume with this annotation keeps its reclaim policy, unless `kubectl patch` or `kubectl edit` changes it.
+/// The value is `true`.
+pub const RETAINED_ANNOTATION: &str = "roadstead.dev/retained-by-copy";
 
 const CLAIM_UID: &str = "spec.claimRef.uid";
 const DELETION_POLICY: &str = "spec.deletionPolicy";
@@ -46,6 +51,15 @@ pub fn protect_source(object: &mut Document) -> bool {
         return false;
     }
     true
+}
+
+/// Gives a PersistentVolume the policy `Retain`, so that it lasts even if its manifest is applied again. A released volume
+/// would otherwise be deleted at once.
+pub fn retain_volume(volume: &mut Document) {
+    volume.set("spec.persistentVolumeReclaimPolicy", "Retain");
+    if is_declared(volume) {
+        set_key(volume, ANNOTATIONS, RETAINED_ANNOTATION, "true");
+    }
 }
 
 /// Makes a PersistentVolume refer to a claim's UID that no claim has, so that nothing binds to it, and labels it.

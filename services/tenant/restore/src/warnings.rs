@@ -29,6 +29,7 @@ pub enum WarningReason {
     VolumeNodeGone,
     VolumeTaken,
     VolumeNotFromOneMoment,
+    DataSourceLost,
     VolumeNotForked,
     SnapshotsInconsistent,
     VolumeFromSnapshot,
@@ -112,6 +113,9 @@ impl WarningReason {
             Self::VolumeNotFromOneMoment => {
                 "The volumes of these claims were deleted, and their snapshots are not from one moment with the other \
                  volumes of their pods. With --allow-inconsistent-volumes, the claims get that data anyway."
+            }
+            Self::DataSourceLost => {
+                "These claims were waiting to be filled from snapshots, whose data is gone or is not copied."
             }
             Self::SnapshotsInconsistent => {
                 "The data of these claims is not from one moment with the other volumes of their pods. A database that \

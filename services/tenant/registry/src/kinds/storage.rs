@@ -5,12 +5,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use api_copy::ORIGINAL_VOLUME_ANNOTATION;
 use api_machinery::{Document, FieldPath, Quantity};
 use serde_json::{Value, json};
 
-use super::csi;
 use super::pod_defaults::{default_pointer, default_string};
+use super::{copied_storage, csi};
 use crate::strategy::{Strategy, WriteContext};
 use crate::validation::cursor::{ErrorList, FieldCursor};
 use crate::validation::diff::unified_diff;
@@ -35,6 +34,9 @@ impl Strategy for PersistentVolumeStrategy {
     fn prepare_for_create(&self, write_ctx: &WriteContext<'_>, new: &mut Document) {
         let now = base_clock::rfc3339(write_ctx.now);
         new.set("status", json!({"phase": "Pending", "lastPhaseTransitionTime": now}));
+    }
+    fn prepare_for_update(&self, _write_ctx: &WriteContext<'_>, new: &mut Document, old: &Document) {
+        copied_storage::keep_reclaim_policy(new, old);
     }
     fn prepare_for_status_update(&self, write_ctx: &WriteContext<'_>, new: &mut Document, old: &Document) {
         const SINCE: &str = "status.lastPhaseTransitionTime";
@@ -384,7 +386,7 @@ impl Strategy for PvcStrategy {
     }
     fn prepare_for_update(&self, _write_ctx: &WriteContext<'_>, new: &mut Document, old: &Document) {
         normalize_data_sources(new, Some(old));
-        accept_original_volume_name(new, old);
+        copied_storage::accept_original_fields(new, old);
     }
     fn validate(&self, new: &Document) -> ErrorList {
         let mut errors = ErrorList::new();
@@ -412,30 +414,6 @@ impl Strategy for PvcStrategy {
     }
     fn return_deleted_object(&self) -> bool {
         true
-    }
-}
-
-/// Lets the manifest of a claim that a restore or a fork has given another volume name its original one. Upstream has no
-/// such claims.
-fn accept_original_volume_name(new: &mut Document, old: &Document) {
-    const VOLUME_NAME: &str = "spec.volumeName";
-    const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
-    let Some(original) = old.annotation(ORIGINAL_VOLUME_ANNOTATION) else { return };
-
-    // If another manager owned the field, a server-side apply of the manifest would conflict with it.
-    for entry in new.get_mut("metadata.managedFields").and_then(Value::as_array_mut).into_iter().flatten() {
-        if let Some(Value::Object(fields)) = entry.pointer_mut("/fieldsV1/f:spec") {
-            fields.remove("f:volumeName");
-        }
-    }
-
-    // The binder may choose a volume that has the original name.
-    let is_binding = new.annotation(BIND_COMPLETED).is_some() && old.annotation(BIND_COMPLETED).is_none();
-    if !is_binding && new.get_str(VOLUME_NAME) == Some(original) {
-        match old.get(VOLUME_NAME) {
-            Some(present) => new.set(VOLUME_NAME, present.clone()),
-            None => drop(new.remove(VOLUME_NAME)),
-        }
     }
 }
 

@@ -1,9 +1,9 @@
 //! Changes a claim so that it gets another volume, or describes the one that it has.
 //!
-//! The manifests of the past state must still apply afterward. So a claim keeps every immutable field, except the name of
-//! its volume, for which the API server also accepts the original one.
+//! The manifests of the past state must still apply afterward. So a claim records the immutable fields that it cannot keep,
+//! such as the name of its volume, and the API server also accepts their original values.
 
-use api_copy::{Hold, IGNORE_DATA_SOURCE_ANNOTATION, ORIGINAL_VOLUME_ANNOTATION};
+use api_copy::{Hold, ORIGINAL_VOLUME_ANNOTATION, request_empty_volume};
 use api_machinery::{Document, Quantity};
 use serde_json::json;
 use store_mvcc::StoreKey;
@@ -11,9 +11,7 @@ use uuid::Uuid;
 
 use super::ledger::LedgerIndex;
 use super::snapshots::SOURCE_ANNOTATIONS;
-use super::volumes::{
-    BIND_COMPLETED, CLAIMS, CLOUD_DRIVER, SNAPSHOTS, VOLUME_ID, VOLUMES, binding_of, is_cloud,
-};
+use super::volumes::{BIND_COMPLETED, CLAIMS, VOLUME_ID, VOLUMES, binding_of, is_cloud};
 use super::{Review, copy_field, document_at, documents, str_at};
 use crate::entries_of;
 
@@ -52,33 +50,19 @@ impl Review<'_> {
         self.write(key, &claim);
     }
 
-    /// Turns a desired claim into a new one that does not wait for the source of its first contents, which may be gone.
+    /// Turns a desired claim into a new one that gets an empty volume.
     pub(super) fn give_empty_volume(&mut self, key: &StoreKey) {
+        let volume = document_at(&self.desired, key)
+            .and_then(|claim| document_at(self.past, &StoreKey::new(VOLUMES, str_at(&claim, VOLUME_NAME))))
+            .unwrap_or_default();
         self.unbind(key);
         let Some(mut claim) = document_at(&self.desired, key) else { return };
-        let Some(source) = claim.get("spec.dataSourceRef").or(claim.get("spec.dataSource")) else { return };
 
-        // Another driver does not know the annotation. It uses the source, and would wait forever for a missing one.
-        let class = StoreKey::new("storageclasses", str_at(&claim, "spec.storageClassName"));
-        let has_other_driver =
-            self.after_plan(&class).is_some_and(|class| str_at(&class, "provisioner") != CLOUD_DRIVER);
-        let collection = match source["kind"].as_str() {
-            Some("VolumeSnapshot") => Some(SNAPSHOTS),
-            Some("PersistentVolumeClaim") => Some(CLAIMS),
-            _ => None,
+        let provisioner_of = |name: &str| {
+            let class = self.after_plan(&StoreKey::new("storageclasses", name))?;
+            Some(str_at(&class, "provisioner").to_owned())
         };
-        let name = format!("{}/{}", claim.namespace(), source["name"].as_str().unwrap_or_default());
-        let is_missing =
-            collection.is_some_and(|collection| self.after_plan(&StoreKey::new(collection, name)).is_none());
-
-        if !has_other_driver {
-            claim
-                .object_mut("metadata.annotations")
-                .insert(IGNORE_DATA_SOURCE_ANNOTATION.to_owned(), "true".into());
-        } else if is_missing {
-            claim.remove("spec.dataSource");
-            claim.remove("spec.dataSourceRef");
-        }
+        request_empty_volume(&mut claim, str_at(&volume, "spec.csi.driver"), provisioner_of);
         self.write(key, &claim);
     }
 

@@ -1,6 +1,6 @@
 //! Tests that claims still match their manifests and their volumes after a plan, and that no volume is hidden.
 
-use api_copy::{IGNORE_DATA_SOURCE_ANNOTATION, ORIGINAL_VOLUME_ANNOTATION};
+use api_copy::{IGNORE_DATA_SOURCE_ANNOTATION, ORIGINAL_VOLUME_ANNOTATION, RETAINED_ANNOTATION};
 use serde_json::{Value as Json, json};
 
 use super::snapshots_tests::{
@@ -36,9 +36,11 @@ fn a_claim_with_another_volume_keeps_what_its_manifests_declare() {
     let declared =
         with(&cloud_volume(), &[("metadata.annotations", json!({"meta.helm.sh/release-name": "db"}))]);
     let mut past = database(&[disk(), ready(1)]);
-    past.extend(cluster(&[(CLAIM, seeded_claim()), (VOLUME, declared)]));
-    let empty = EntryMap::new();
-    let deleted = with_ledger(EntryMap::new(), &[ready(1)]);
+    let class = ("storageclasses c", json!({"provisioner": "disk.roadstead.dev"}));
+    past.extend(cluster(&[(CLAIM, seeded_claim()), (VOLUME, declared), class]));
+    let mut empty = past.clone();
+    empty.retain(|key, _| &*key.collection == "storageclasses");
+    let deleted = with_ledger(empty.clone(), &[ready(1)]);
     let namespace = key("namespaces a");
 
     for (row, (current, plan, is_empty)) in [
@@ -66,25 +68,82 @@ fn a_claim_with_another_volume_keeps_what_its_manifests_declare() {
             "row {row}"
         );
         assert_ne!(str_at(&volume, "spec.claimRef.uid"), claim.uid(), "row {row}");
+        assert_eq!(volume.annotation(RETAINED_ANNOTATION), Some("true"), "row {row}");
     }
 }
 
 #[test]
-fn a_claim_of_another_driver_loses_only_a_data_source_that_is_gone() {
-    let volume = with(&cloud_volume(), &[("spec.csi.driver", json!("example.com"))]);
-    for has_source in [true, false] {
-        let class = json!({"provisioner": "example.com"});
-        let mut objects =
-            vec![(CLAIM, seeded_claim()), (VOLUME, volume.clone()), ("storageclasses c", class)];
-        objects.extend(has_source.then_some(("snapshot.storage.k8s.io/volumesnapshots a/seed", json!({}))));
+fn a_replaced_claim_can_be_provisioned_and_records_the_fields_that_it_gives_up() {
+    const CLOUD: &str = "disk.roadstead.dev";
+    const OTHER: &str = "example.com";
 
-        let plan = restore(&EntryMap::new(), &cluster(&objects), replacing(), NOW);
-        let claim = object(&applied(EntryMap::new(), &plan.ops), CLAIM);
-        assert_ne!(claim.uid(), uid(CLAIM));
-        assert_eq!(
-            ["spec.dataSource", "spec.dataSourceRef"].map(|path| claim.get(path).is_some()),
-            [has_source; 2]
-        );
+    // The columns are the claim's class, the lost volume's driver, the new class, and the fields that change.
+    for (class, driver, expected_class, expected_fields) in [
+        ("cloud", CLOUD, Some("cloud"), "selector volumeName"),
+        ("", CLOUD, Some("cloud"), "selector storageClassName volumeName"),
+        ("missing", CLOUD, Some("cloud"), "selector storageClassName volumeName"),
+        ("static", CLOUD, Some("cloud"), "selector storageClassName volumeName"),
+        ("", OTHER, None, "selector storageClassName volumeName"),
+        ("other", OTHER, Some("other"), "dataSource dataSourceRef selector volumeName"),
+    ] {
+        let changes =
+            [("spec.storageClassName", json!(class)), ("spec.selector", json!({"matchLabels": {}}))];
+        let declared = with(&seeded_claim(), &changes);
+        let past = cluster(&[
+            (CLAIM, declared.clone()),
+            (VOLUME, with(&cloud_volume(), &[("spec.csi.driver", json!(driver))])),
+            ("storageclasses cloud", json!({"provisioner": CLOUD})),
+            ("storageclasses other", json!({"provisioner": OTHER})),
+            ("storageclasses static", json!({"provisioner": "kubernetes.io/no-provisioner"})),
+        ]);
+
+        let plan = restore(&EntryMap::new(), &past, replacing(), NOW);
+        let mut claim = object(&applied(EntryMap::new(), &plan.ops), CLAIM);
+        assert_eq!(claim.get_str("spec.storageClassName"), expected_class, "{class:?} {driver}");
+
+        let originals = api_copy::original_fields(&claim);
+        let fields: BTreeSet<&str> = originals.keys().map(String::as_str).collect();
+        assert_eq!(Vec::from_iter(fields).join(" "), expected_fields, "{class:?} {driver}");
+        claim.object_mut("spec").extend(originals);
+        assert_eq!(claim.spec(), declared.get("spec"), "{class:?} {driver}");
+    }
+}
+
+#[test]
+fn a_claim_that_waits_for_a_snapshot_without_data_counts_as_lost() {
+    let past = cluster(&[
+        (CLAIM, json!({"spec": {"dataSource": seeded_claim()["spec"]["dataSource"]}})),
+        (
+            "snapshot.storage.k8s.io/volumesnapshots a/seed",
+            json!({"status": {"readyToUse": true, "boundVolumeSnapshotContentName": "c"}}),
+        ),
+        (
+            "snapshot.storage.k8s.io/volumesnapshotcontents c",
+            json!({"spec": {"driver": "disk.roadstead.dev"}, "status": {"snapshotHandle": "snap-1"}}),
+        ),
+    ]);
+    let empty = EntryMap::new();
+    let with_snapshot = with_ledger(EntryMap::new(), &[ready(1)]);
+    let provisioned = cluster(&[(CLAIM, claim()), (VOLUME, cloud_volume())]);
+
+    for replaces in [false, true] {
+        let options = RestoreOptions { replace_lost_volumes: replaces, ..with_volumes() };
+        for (story, current, plan, is_lost) in [
+            ("a fork", &empty, fork(&empty, &past, options, NOW), true),
+            ("the snapshot was deleted", &empty, restore(&empty, &past, options, NOW), true),
+            ("the snapshot exists", &with_snapshot, restore(&with_snapshot, &past, options, NOW), false),
+            ("it has got its volume", &provisioned, restore(&provisioned, &past, options, NOW), false),
+        ] {
+            let claim = object(&applied(current.clone(), &plan.ops), CLAIM);
+            assert_eq!(warnings(&plan).contains("DataSourceLost"), is_lost, "{story}");
+            assert_eq!(plan.lost_volumes, u64::from(is_lost && !replaces), "{story}");
+            assert_eq!(api_copy::Hold::of(&claim).is_some(), is_lost && !replaces, "{story}");
+            assert_eq!(
+                claim.annotation(IGNORE_DATA_SOURCE_ANNOTATION).is_some(),
+                is_lost && replaces,
+                "{story}"
+            );
+        }
     }
 }
 

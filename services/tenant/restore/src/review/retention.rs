@@ -80,37 +80,42 @@ impl Review<'_> {
     /// Keeps a restore from deleting data that a user has protected or rescued since. The past state may have a
     /// weaker policy, and its claim may have been deleted already.
     pub(super) fn retain_volumes(&mut self, cloud_volumes: &LedgerIndex) {
-        for (key, volume) in documents(&self.written(VOLUMES)) {
-            let is_released = || is_about_to_be_released(&volume, &self.desired);
+        for (key, mut volume) in documents(&self.written(VOLUMES)) {
+            let is_released = is_about_to_be_released(&volume, &self.desired);
             let is_endangered = match document_at(self.current, key) {
                 Some(current) if str_at(&current, RECLAIM_POLICY) == RETAIN => true,
-                Some(current) => is_released() && !is_about_to_be_released(&current, self.current),
-                None => cloud_volumes.sizes.contains_key(str_at(&volume, VOLUME_ID)) && is_released(),
+                Some(current) => is_released && !is_about_to_be_released(&current, self.current),
+                None => cloud_volumes.sizes.contains_key(str_at(&volume, VOLUME_ID)) && is_released,
             };
-            if is_endangered {
-                self.retain(key, volume, RECLAIM_POLICY);
+            if !is_endangered || str_at(&volume, RECLAIM_POLICY) == RETAIN {
+                continue;
             }
-        }
 
-        for (key, content) in documents(&self.written(SNAPSHOT_CONTENTS)) {
-            let current = document_at(self.current, key);
-            if current.is_some_and(|current| str_at(&current, DELETION_POLICY) == RETAIN) {
-                self.retain(key, content, DELETION_POLICY);
+            // The manifest of a volume that stays bound may set its policy again.
+            if is_released {
+                api_copy::retain_volume(&mut volume);
+            } else {
+                volume.set(RECLAIM_POLICY, RETAIN);
             }
-        }
-    }
-
-    fn retain(&mut self, key: &StoreKey, mut object: Document, policy: &str) {
-        if str_at(&object, policy) != RETAIN {
-            object.set(policy, RETAIN);
-            self.write(key, &object);
+            self.write(key, &volume);
             self.warnings.add(WarningReason::VolumeRetained, key);
+        }
+
+        for (key, mut content) in documents(&self.written(SNAPSHOT_CONTENTS)) {
+            let current = document_at(self.current, key);
+            if current.is_some_and(|current| str_at(&current, DELETION_POLICY) == RETAIN)
+                && str_at(&content, DELETION_POLICY) != RETAIN
+            {
+                content.set(DELETION_POLICY, RETAIN);
+                self.write(key, &content);
+                self.warnings.add(WarningReason::VolumeRetained, key);
+            }
         }
     }
 }
 
 fn release(volume: &mut Document) {
-    volume.set(RECLAIM_POLICY, RETAIN);
+    api_copy::retain_volume(volume);
     volume.set("status.phase", "Released");
 }
 

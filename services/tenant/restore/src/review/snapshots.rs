@@ -16,7 +16,7 @@ use uuid::Uuid;
 use super::ledger::{LedgerIndex, created_entries, handed_over_ids};
 use super::snapshot_sets::{PlannedVolume, SnapshotChooser, SnapshotError};
 use super::volumes::{
-    BIND_COMPLETED, CLAIMS, RECLAIM_POLICY, RETAIN, VOLUME_ID, VOLUMES, binding_of, claim_key_of, is_cloud,
+    BIND_COMPLETED, CLAIMS, RECLAIM_POLICY, VOLUME_ID, VOLUMES, binding_of, claim_key_of, is_cloud,
 };
 use super::{Review, document_at, documents, str_at};
 use crate::warnings::{WarningReason, WarningSet};
@@ -212,7 +212,7 @@ impl Review<'_> {
         let Some(mut volume) = document_at(self.current, key).or_else(|| document_at(self.past, key)) else {
             return;
         };
-        volume.set(RECLAIM_POLICY, RETAIN);
+        api_copy::retain_volume(&mut volume);
         self.write(key, &volume);
         self.warnings.add_with_detail(WarningReason::VolumeReplaced, key, str_at(&volume, VOLUME_ID));
     }

@@ -8,6 +8,7 @@
 
 use std::collections::{BTreeMap, HashSet};
 
+use api_copy::IGNORE_DATA_SOURCE_ANNOTATION;
 use api_machinery::Document;
 use serde_json::Value;
 use store_mvcc::StoreKey;
@@ -20,7 +21,7 @@ use crate::warnings::WarningReason;
 
 pub(super) const CLAIMS: &str = "persistentvolumeclaims";
 pub(super) const VOLUMES: &str = "persistentvolumes";
-pub(super) const SNAPSHOTS: &str = "snapshot.storage.k8s.io/volumesnapshots";
+const SNAPSHOTS: &str = "snapshot.storage.k8s.io/volumesnapshots";
 pub(super) const SNAPSHOT_CONTENTS: &str = "snapshot.storage.k8s.io/volumesnapshotcontents";
 
 pub(super) const CLOUD_DRIVER: &str = "disk.roadstead.dev";
@@ -138,6 +139,10 @@ impl Review<'_> {
             }
         }
 
+        for claim in self.claims_with_lost_source() {
+            self.handle_loss(&claim, &StoreKey::new(VOLUMES, ""), WarningReason::DataSourceLost);
+        }
+
         if matches!(self.kind, PlanKind::Restore) {
             self.keep_newer_volumes(&mut new_volumes);
             self.retain_volumes(&cloud_volumes);
@@ -160,11 +165,7 @@ impl Review<'_> {
     /// Returns the keys of the desired claims that are bound, by the name of their volume and their own UID. The
     /// claim of an ephemeral volume is left out, because it is replaced with its pod.
     pub(super) fn bound_claims(&self) -> BTreeMap<(String, String), StoreKey> {
-        let is_bound = |claim: &Document| {
-            claim.annotation(BIND_COMPLETED).is_some()
-                && !claim.is_deleting()
-                && !claim.owners().iter().any(|owner| owner.kind == "Pod")
-        };
+        let is_bound = |claim: &Document| claim.annotation(BIND_COMPLETED).is_some() && outlives_pods(claim);
         documents(entries_of(&self.desired, CLAIMS))
             .filter(|(_, claim)| is_bound(claim))
             .map(|(key, claim)| {
@@ -295,6 +296,23 @@ impl Review<'_> {
     /// Reports the VolumeSnapshots that come back without their data. An undelete also restores the contents of the
     /// others, which are not in a namespace.
     pub(super) fn check_snapshots(&mut self) {
+        let available = self.available_contents();
+        for (key, snapshot) in documents(&self.written(SNAPSHOTS)) {
+            if !is_ready(&snapshot) || snapshot.is_deleting() {
+                continue;
+            }
+
+            let content = content_key_of(&snapshot);
+            if !available.contains(&content) {
+                self.warnings.add(WarningReason::SnapshotLost, key);
+            } else if self.is_undelete() && !self.current.contains_key(&content) {
+                self.desired.extend(self.past.get(&content).map(|entry| (content.clone(), entry.clone())));
+            }
+        }
+    }
+
+    /// Returns the keys of the past VolumeSnapshotContents whose data the cluster can use.
+    fn available_contents(&self) -> HashSet<StoreKey> {
         let cloud_snapshots = LedgerIndex::read(self.current, "snapshot");
         let has_data = |key: &StoreKey, content: &Document| match str_at(content, "spec.driver") {
             CLOUD_DRIVER => {
@@ -306,25 +324,61 @@ impl Review<'_> {
                     || str_at(content, DELETION_POLICY) != "Delete"
             }
         };
-        let available: HashSet<&StoreKey> = documents(entries_of(self.past, SNAPSHOT_CONTENTS))
+        documents(entries_of(self.past, SNAPSHOT_CONTENTS))
             .filter(|(key, content)| has_data(key, content))
-            .map(|(key, _)| key)
-            .collect();
-
-        for (key, snapshot) in documents(&self.written(SNAPSHOTS)) {
-            if snapshot.get("status.readyToUse") != Some(&Value::Bool(true)) || snapshot.is_deleting() {
-                continue;
-            }
-
-            let content =
-                StoreKey::new(SNAPSHOT_CONTENTS, str_at(&snapshot, "status.boundVolumeSnapshotContentName"));
-            if !available.contains(&content) {
-                self.warnings.add(WarningReason::SnapshotLost, key);
-            } else if self.is_undelete() && !self.current.contains_key(&content) {
-                self.desired.extend(self.past.get(&content).map(|entry| (content.clone(), entry.clone())));
-            }
-        }
+            .map(|(key, _)| key.clone())
+            .collect()
     }
+
+    /// Returns the written claims that have never had a volume, and would wait forever for a snapshot without data.
+    fn claims_with_lost_source(&self) -> Vec<StoreKey> {
+        let written = self.written(CLAIMS);
+        let waiting: Vec<_> = documents(&written)
+            .filter_map(|(key, claim)| Some((key, awaited_snapshot(&claim)?, claim.uid().to_owned())))
+            .collect();
+        if waiting.is_empty() {
+            return Vec::new();
+        }
+
+        // A claim that has got its volume since then gets it again.
+        let provisioned: HashSet<String> =
+            documents(entries_of(self.current, VOLUMES)).map(|(_, volume)| binding_of(&volume).1).collect();
+        let available = self.available_contents();
+        let is_lost = |snapshot: Document| {
+            // A snapshot that is still being taken can only become ready in its own cluster.
+            let content = content_key_of(&snapshot);
+            (is_ready(&snapshot) || (self.is_fork() && self.past.contains_key(&content)))
+                && !available.contains(&content)
+        };
+
+        let lost = waiting.into_iter().filter(|(_, snapshot, uid)| {
+            !provisioned.contains(uid) && document_at(self.past, snapshot).is_some_and(is_lost)
+        });
+        lost.map(|(key, ..)| key.clone()).collect()
+    }
+}
+
+fn is_ready(snapshot: &Document) -> bool {
+    snapshot.get("status.readyToUse") == Some(&Value::Bool(true))
+}
+
+fn content_key_of(snapshot: &Document) -> StoreKey {
+    StoreKey::new(SNAPSHOT_CONTENTS, str_at(snapshot, "status.boundVolumeSnapshotContentName"))
+}
+
+/// Returns the key of the VolumeSnapshot from which a claim without a volume is to be filled.
+fn awaited_snapshot(claim: &Document) -> Option<StoreKey> {
+    let is_waiting = str_at(claim, "spec.volumeName").is_empty()
+        && str_at(claim, "spec.dataSource.kind") == "VolumeSnapshot"
+        && claim.annotation(IGNORE_DATA_SOURCE_ANNOTATION).is_none()
+        && outlives_pods(claim);
+    let name = str_at(claim, "spec.dataSource.name");
+    is_waiting.then(|| StoreKey::new(SNAPSHOTS, format!("{}/{name}", claim.namespace())))
+}
+
+/// Returns false for a claim that is being deleted, or is replaced with its pod.
+fn outlives_pods(claim: &Document) -> bool {
+    !claim.is_deleting() && !claim.owners().iter().any(|owner| owner.kind == "Pod")
 }
 
 pub(super) fn is_cloud(volume: &Document) -> bool {
