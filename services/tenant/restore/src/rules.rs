@@ -9,7 +9,7 @@ use store_mvcc::{EntryMap, StoreKey, StoredEntry};
 use tenant_registry::DECLARED_LEASES;
 use uuid::Uuid;
 
-use crate::{built_in_kind, entries_of, entry_from, new_entry, parse_document, parse_object};
+use crate::{built_in_kind, entries_of, entry_from, namespace_of, new_entry, parse_document, parse_object};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RestoreClass {
@@ -41,10 +41,13 @@ pub fn is_essential(collection: &str) -> bool {
 }
 
 /// Returns the Leases that manifests have declared in a backed-up state, without their holders.
+///
+/// Release 0.2.0 keeps a record when it deletes the Lease, so a record can outlive its namespace.
 pub fn declared_leases(entries: &EntryMap) -> Vec<Arc<StoredEntry>> {
     let records = entries_of(entries, DECLARED_LEASES);
     records
         .map(|record| new_entry(StoreKey::new("leases", record.key.name.clone()), record.value.clone()))
+        .filter(|lease| namespace_of(&lease.key).is_some_and(|namespace| entries.contains_key(&namespace)))
         .collect()
 }
 

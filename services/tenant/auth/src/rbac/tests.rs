@@ -267,6 +267,14 @@ impl tenant_admission::ClusterLookup for EmptyLookup {
     fn merge(&self, _: &Gvr, live: &Document, _: &Document) -> Result<Document, String> {
         Ok(live.clone())
     }
+    async fn patch_as_server(
+        &self,
+        _: &Gvr,
+        _: &str,
+        _: serde_json::Value,
+    ) -> Result<(), api_machinery::Status> {
+        unreachable!("no webhook is called here")
+    }
     fn resource_of(&self, _: &api_machinery::Gvk) -> Option<(Gvr, bool)> {
         None
     }

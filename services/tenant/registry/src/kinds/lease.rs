@@ -39,6 +39,11 @@ impl Strategy for LeaseStrategy {
         new: Option<&mut Document>,
         old: Option<&Document>,
     ) -> Result<Vec<WriteOp>, Status> {
+        // The update that removes the last finalizer calls this again, to delete the record.
+        if new.as_deref().is_some_and(Document::is_deleting) {
+            return Ok(Vec::new());
+        }
+
         let declared = new.as_deref().and_then(declared_lease);
         let Some(lease) = declared.as_ref().or(old.filter(|old| is_declared(old))) else {
             return Ok(Vec::new());

@@ -63,10 +63,7 @@ impl Review<'_> {
     fn restore_declared_leases(&mut self) {
         for lease in declared_leases(self.past) {
             pace();
-            let has_namespace =
-                namespace_of(&lease.key).is_some_and(|namespace| self.past.contains_key(&namespace));
-            if has_namespace && self.covers_namespace_of(&lease.key) && !self.current.contains_key(&lease.key)
-            {
+            if self.covers_namespace_of(&lease.key) && !self.current.contains_key(&lease.key) {
                 let record = StoreKey::new(DECLARED_LEASES, lease.key.name.clone());
                 self.desired.extend(self.past.get(&record).map(|entry| (record.clone(), entry.clone())));
                 self.desired.insert(lease.key.clone(), lease);
