@@ -78,19 +78,24 @@ pub(crate) enum Stage {
     Services,
     State,
     /// An operator that starts before its state is copied would create new state.
+    Pods,
+    /// These would change or reject the claims and pods that the source has already admitted. New pods need their defaults.
+    LimitRanges,
     Workloads,
-    /// These would change or reject objects that the source has already admitted.
-    Limits,
+    /// These would reject objects that the source has already admitted.
+    Quotas,
     Extensions,
 }
 
 impl Stage {
-    pub(crate) const ALL: [Stage; 6] = [
+    pub(crate) const ALL: [Stage; 8] = [
         Stage::Definitions,
         Stage::Services,
         Stage::State,
+        Stage::Pods,
+        Stage::LimitRanges,
         Stage::Workloads,
-        Stage::Limits,
+        Stage::Quotas,
         Stage::Extensions,
     ];
 
@@ -103,10 +108,12 @@ impl Stage {
             | "ServiceCIDR"
             | "StorageClass" => Stage::Definitions,
             "Service" => Stage::Services,
+            "Pod" => Stage::Pods,
             _ if pod_spec(object).is_some() => Stage::Workloads,
             // The token controller deletes such a Secret if its ServiceAccount is missing.
-            "Secret" if is_token_secret(&document(object)) => Stage::Workloads,
-            "LimitRange" | "ResourceQuota" => Stage::Limits,
+            "Secret" if is_token_secret(&document(object)) => Stage::Pods,
+            "LimitRange" => Stage::LimitRanges,
+            "ResourceQuota" => Stage::Quotas,
             "APIService"
             | "MutatingAdmissionPolicyBinding"
             | "MutatingWebhookConfiguration"

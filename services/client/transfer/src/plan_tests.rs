@@ -420,3 +420,13 @@ fn a_copy_keeps_what_its_tools_need_and_nothing_that_identifies_the_original() {
     assert_eq!(widget["status"], status);
     assert_eq!(crate::object::owners_of(widget)[0]["name"], "web");
 }
+
+#[test]
+fn a_limit_range_comes_after_admitted_objects_and_before_new_pods() {
+    let expected = ["PersistentVolumeClaim", "Pod", "LimitRange", "Deployment", "ResourceQuota"];
+    let source = expected.iter().rev().map(|kind| core(kind, "shop/x", json!({}))).collect();
+
+    let (file, _) = export(source, 1, false);
+    let kinds: Vec<&str> = list_at(&file, "items").iter().map(|item| text(&item["kind"])).collect();
+    assert_eq!(kinds, expected);
+}
