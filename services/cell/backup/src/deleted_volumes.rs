@@ -5,11 +5,25 @@
 use std::collections::BTreeSet;
 
 use base_ids::ClusterId;
-use store_backup::{BackupError, BackupStore, RestorePoint, RestoredState};
-use tenant_restore::DeletedVolumeSearch;
+use store_backup::{BackupError, BackupStore, RestorePoint, RestoredState, TimedRevision};
+use store_mvcc::{Revision, StoreKey, StoredEntry};
+use tenant_restore::{DeletedVolumeSearch, OtherPoint, SnapshotError};
 
 use crate::jobs::Job;
 use crate::{BackupService, RestoreError};
+
+/// The place of a state in its cluster's backup.
+#[derive(Clone, Copy)]
+pub(crate) struct LogPosition {
+    generation: u64,
+    revision: Revision,
+}
+
+impl LogPosition {
+    pub(crate) fn of(state: &RestoredState) -> LogPosition {
+        LogPosition { generation: state.generation, revision: state.at.revision }
+    }
+}
 
 /// Returns `state`, which was read at `point`, and the IDs of the volumes whose deletion began just after it.
 pub(crate) async fn find(
@@ -35,26 +49,85 @@ fn search(
     requested_ms: Option<i64>,
 ) -> Result<BTreeSet<String>, BackupError> {
     let mut search = DeletedVolumeSearch::new(&state.entries, requested_ms);
-    let Some(log) = store.log(id)? else { return Ok(BTreeSet::new()) };
+    if !search.is_done() {
+        replay_after(store, id, LogPosition::of(state), |at, key, entry| {
+            search.apply(at.revision, at.at_ms, key, entry);
+            search.is_done()
+        })?;
+    }
+    Ok(search.finish())
+}
 
-    let mut last_revision = state.at.revision;
+/// Gives `error` the revision of the deletion, if it refuses the state at `position` and advises the point before that.
+pub(crate) async fn name_deletion(
+    backups: &BackupService,
+    job: &Job,
+    position: LogPosition,
+    mut error: RestoreError,
+) -> RestoreError {
+    if let RestoreError::Snapshots(
+        SnapshotError::Missing { claims, other } | SnapshotError::NotFromOneMoment { claims, other },
+    ) = &mut error
+        && *other == OtherPoint::BeforeDeletion(None)
+    {
+        let id = job.cluster;
+        let claims = claims.clone();
+        let find = move |store: &BackupStore| first_deletion(store, id, position, &claims);
+        // The refusal is still right without the number.
+        *other = OtherPoint::BeforeDeletion(backups.run_job(job, find).await.unwrap_or_default());
+    }
+    error
+}
+
+/// Returns the first change after `position` that deletes one of `claims`, or marks it for deletion.
+fn first_deletion(
+    store: &BackupStore,
+    id: ClusterId,
+    position: LogPosition,
+    claims: &[String],
+) -> Result<Option<Revision>, BackupError> {
+    let claims: BTreeSet<&str> = claims.iter().map(String::as_str).collect();
+    let mut found = None;
+    replay_after(store, id, position, |at, key, entry| {
+        if &*key.collection == "persistentvolumeclaims"
+            && claims.contains(&*key.name)
+            && !entry.is_some_and(tenant_restore::is_live)
+        {
+            found.get_or_insert(at.revision);
+        }
+        found.is_some()
+    })?;
+    Ok(found)
+}
+
+/// Calls `visit` with each change after `position`, until it returns true.
+fn replay_after(
+    store: &BackupStore,
+    id: ClusterId,
+    position: LogPosition,
+    mut visit: impl FnMut(TimedRevision, &StoreKey, Option<&StoredEntry>) -> bool,
+) -> Result<(), BackupError> {
+    let Some(log) = store.log(id)? else { return Ok(()) };
+
+    let mut is_done = false;
+    let mut last_revision = position.revision;
     let generations =
-        log.generations().into_iter().skip_while(|(generation, _)| *generation != state.generation);
+        log.generations().into_iter().skip_while(|(generation, _)| *generation != position.generation);
     for (generation, window) in generations {
         // Revisions are used again after a cluster has lost data. Those changes do not follow this state.
-        if search.is_done() || (generation != state.generation && window.first.revision < last_revision) {
+        if is_done || (generation != position.generation && window.first.revision < last_revision) {
             break;
         }
 
         let after = last_revision.max(window.first.revision);
         log.replay(generation, |at, key, entry| {
-            if at.revision > after {
-                search.apply(at.revision, at.at_ms, &key, entry);
+            if !is_done && at.revision > after {
+                is_done = visit(at, &key, entry);
             }
         })?;
         last_revision = window.last.revision;
     }
-    Ok(search.finish())
+    Ok(())
 }
 
 #[cfg(test)]
@@ -64,10 +137,7 @@ mod tests {
     use api_machinery::Document;
     use serde_json::{Value, json};
     use store_backup::{BackupBacklog, DirectoryStore, RetentionPolicy};
-    use store_mvcc::{
-        KeyPrecondition, KeySpace, KeySpaceLimits, Revision, StoreKey, StoredValue, Term, WriteCommand,
-        WriteOp,
-    };
+    use store_mvcc::{KeyPrecondition, KeySpace, KeySpaceLimits, StoredValue, Term, WriteCommand, WriteOp};
     use store_raft::FixedKey;
     use uuid::Uuid;
 
@@ -120,6 +190,9 @@ mod tests {
             let state = store.read(id, RestorePoint::Revision(Revision(revision))).unwrap();
             let found = search(&store, id, &state, None).unwrap();
             assert_eq!(found.contains("vol-1"), (9..=11).contains(&revision), "{revision}");
+
+            let deletion = first_deletion(&store, id, LogPosition::of(&state), &["shop/data".to_owned()]);
+            assert_eq!(deletion.unwrap(), (revision < 12).then_some(Revision(12)), "{revision}");
         }
     }
 }

@@ -98,6 +98,7 @@ pub(crate) async fn preview(
         _ => admission.as_ref().is_some_and(|settings| settings.require_confined_pods),
     };
     let volume_quota_gib = hosted.and_then(OpenCluster::volume_quota_gib);
+    let position = deleted_volumes::LogPosition::of(&past_state);
     let plan = move || {
         let mut plan = restore::plan(&kind, choices, &space, &past_state, &deleted_volumes, now)?;
         let current = base_fair_cpu::without_permit(|| space.entries());
@@ -135,7 +136,10 @@ pub(crate) async fn preview(
         base_fair_cpu::without_permit(|| drop(past_state));
         preview
     };
-    backups.jobs.compute(&job, plan).await?
+    match backups.jobs.compute(&job, plan).await? {
+        Ok(preview) => Ok(preview),
+        Err(error) => Err(deleted_volumes::name_deletion(backups, &job, position, error).await),
+    }
 }
 
 fn check_quota(kind: &RestoreKind, space: &KeySpace, plan: &RestorePlan) -> Result<(), RestoreError> {

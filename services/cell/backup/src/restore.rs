@@ -316,7 +316,11 @@ async fn execute(
         at_ms: past_state.at.at_ms,
         ..new_job
     };
-    apply(backups, hosted, term, job, past_state).await
+    let position = deleted_volumes::LogPosition::of(&past_state);
+    match apply(backups, hosted, term, job, past_state).await {
+        Ok(job) => Ok(job),
+        Err(error) => Err(deleted_volumes::name_deletion(backups, &step, position, error).await),
+    }
 }
 
 /// Returns true if a restore has begun to write, and this replica is the one to finish it.

@@ -24,8 +24,8 @@ const WORKLOADS: [&str; 7] = [
 
 /// Divides the claims of `state` into groups, and returns them as `namespace/name`.
 ///
-/// A group has the claims of one pod, joined transitively. The claims without a pod are grouped by the template or the
-/// StatefulSet ordinal that would use them. A claim that many nodes can mount is alone: its users do not expect it to
+/// A group has the claims of one pod, joined transitively. So it has those of a template or a StatefulSet ordinal, whose
+/// pod may be missing while another one mounts only some of them. A claim that many nodes can mount is alone: its users do not expect it to
 /// agree with their other volumes.
 pub(super) fn claim_groups(state: &EntryMap) -> Vec<Vec<String>> {
     let claims: Vec<(&str, bool)> =
@@ -42,7 +42,6 @@ pub(super) fn claim_groups(state: &EntryMap) -> Vec<Vec<String>> {
         groups.join(&members);
         mounted.extend(members);
     }
-    positions.retain(|_, position| !mounted.contains(&*position));
 
     // The claims of StatefulSets are named TEMPLATE-SET-ORDINAL.
     let mut by_prefix: HashMap<&str, Vec<(&str, usize)>> = HashMap::new();
@@ -63,7 +62,11 @@ pub(super) fn claim_groups(state: &EntryMap) -> Vec<Vec<String>> {
             continue;
         }
 
-        let common = written_claims(&workload, &positions);
+        // A backup Job can name the claims of several running pods, which no set of snapshots has together.
+        let mut common = written_claims(&workload, &positions);
+        if matches!(workload.kind(), "CronJob" | "Job") {
+            common.retain(|position| !mounted.contains(position));
+        }
         groups.join(&common);
 
         let mut by_ordinal: HashMap<&str, Vec<usize>> = HashMap::new();
@@ -79,7 +82,8 @@ pub(super) fn claim_groups(state: &EntryMap) -> Vec<Vec<String>> {
             }
         }
         for mut members in by_ordinal.into_values() {
-            members.extend(common.first());
+            // The pods of the running ordinals have joined their claims already.
+            members.extend(common.first().filter(|position| !mounted.contains(*position)));
             groups.join(&members);
         }
     }

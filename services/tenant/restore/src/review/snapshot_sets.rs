@@ -65,7 +65,8 @@ pub enum SnapshotError {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum OtherPoint {
     From(Revision),
-    BeforeDeletion,
+    /// Has the revision that deleted one of the claims. A plan leaves it to a caller that can read the history.
+    BeforeDeletion(Option<Revision>),
     NotYet,
 }
 
@@ -73,7 +74,10 @@ impl std::fmt::Display for OtherPoint {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             OtherPoint::From(revision) => write!(f, "choose revision {} or a later point", revision.0),
-            OtherPoint::BeforeDeletion => f.write_str(
+            OtherPoint::BeforeDeletion(Some(revision)) => {
+                write!(f, "for their last snapshots, choose before:{}", revision.0)
+            }
+            OtherPoint::BeforeDeletion(None) => f.write_str(
                 "for their last snapshots, choose before:REVISION with the revision of their deletion, which `roadstead \
                  history list` shows",
             ),
@@ -321,7 +325,7 @@ impl SnapshotChooser {
         let allowed = all.filter(|cut| self.allows_inconsistent || is_one_moment(cut, has_unchanged));
         match allowed.filter_map(|cut| cut.iter().map(|snapshot| snapshot.recorded_at).max()).min() {
             Some(revision) => OtherPoint::From(revision),
-            None if lists.iter().all(|list| next_last(list).is_some()) => OtherPoint::BeforeDeletion,
+            None if lists.iter().all(|list| next_last(list).is_some()) => OtherPoint::BeforeDeletion(None),
             None => OtherPoint::NotYet,
         }
     }

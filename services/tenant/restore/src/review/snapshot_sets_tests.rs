@@ -129,7 +129,7 @@ fn a_pod_gets_the_latest_whole_set_and_one_that_is_not_from_one_moment_only_with
         (vec![without_set(1, "scheduled")], vec![], ["refused NotYet", "data1 wal1 inconsistent"]),
         (vec![set(1, "separate")], good(2), ["refused From(Revision(0))", "data1 wal1 inconsistent"]),
         (vec![], good(2), ["missing From(Revision(0))"; 2]),
-        (vec![], last(2), ["missing BeforeDeletion"; 2]),
+        (vec![], last(2), ["missing BeforeDeletion(None)"; 2]),
     ] {
         let past = database(&earlier.concat());
         let current = with_ledger(past.clone(), &later);
@@ -184,6 +184,34 @@ fn claims_belong_together_if_a_pod_writes_to_them_or_would() {
             is_group,
             "{location} {body}"
         );
+    }
+}
+
+#[test]
+fn sets_of_one_volume_each_are_not_from_one_moment() {
+    let own_set = |name: &str| {
+        snapshot(name, 2, "scheduled", json!({"id": name, "size": 1, "consistency": "oneMoment"}))
+    };
+    let own_sets = BOTH.map(own_set).to_vec();
+    let pod = json!({"spec": pod_spec()});
+    let debugger = ("pods a/debug", json!({"spec": {"volumes": [pod_spec()["volumes"][0]]}}));
+    let templates = BOTH.map(|name| json!({"metadata": {"name": name}}));
+    let stateful_set =
+        ("statefulsets a/db", json!({"spec": {"replicas": 0, "volumeClaimTemplates": templates}}));
+    let deployment = ("deployments a/db", json!({"spec": {"replicas": 0, "template": pod}}));
+    let backup = ("cronjobs a/backup", json!({"spec": {"jobTemplate": {"spec": {"template": pod}}}}));
+
+    // The last column has the outcome without and with an earlier set of both volumes.
+    for (objects, expected) in [
+        (vec![(POD, pod.clone())], ["refused NotYet", "data1 wal1 older"]),
+        (vec![debugger.clone(), stateful_set], ["refused NotYet", "data1 wal1 older"]),
+        (vec![debugger.clone(), deployment], ["refused NotYet", "data1 wal1 older"]),
+        (vec![debugger, backup], ["data2 wal2"; 2]),
+    ] {
+        for (earlier, expected) in [vec![], good(1)].into_iter().zip(expected) {
+            let state = database_with(&objects, &[earlier, own_sets.clone()].concat());
+            assert_eq!(outcome(&restore(&state, &state, with_volumes(), NOW)), expected, "{objects:?}");
+        }
     }
 }
 
