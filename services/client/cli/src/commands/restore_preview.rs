@@ -265,7 +265,8 @@ fn describe_volumes(preview: &RestorePreview) -> Option<String> {
             (Some(cost), Some(currency)) => format!("{cost:.4} {currency} an hour"),
             _ => "no charge from this fleet".to_owned(),
         };
-        lines.push(sanitize(&format!("  {}: {gib:.1} GiB from {time}, {cost}", volume.claim)));
+        let caution = if volume.is_consistent { "" } else { " (not from one moment)" };
+        lines.push(sanitize(&format!("  {}: {gib:.1} GiB from {time}{caution}, {cost}", volume.claim)));
     }
     Some(lines.join("\n"))
 }
@@ -373,11 +374,15 @@ mod tests {
         let volumes = vec![
             volume(json!({})),
             volume(json!({"snapshot_time": "2026-01-02T15:00:00.5Z", "hourly_cost": 0.25})),
+            volume(
+                json!({"snapshot_time": "2026-01-02T15:00:00Z", "hourly_cost": 0.25, "is_consistent": false}),
+            ),
         ];
         let preview = RestorePreview { volumes, currency: Some("EUR".to_owned()), ..preview(0, json!([])) };
 
         let expected = "New volumes from snapshots:\n  a/data: 1.5 GiB from a new snapshot, no charge from this fleet\n  \
-             a/data: 1.5 GiB from the snapshot of 2026-01-02T15:00:00Z, 0.2500 EUR an hour";
+             a/data: 1.5 GiB from the snapshot of 2026-01-02T15:00:00Z, 0.2500 EUR an hour\n  \
+             a/data: 1.5 GiB from the snapshot of 2026-01-02T15:00:00Z (not from one moment), 0.2500 EUR an hour";
         assert_eq!(describe_volumes(&preview).as_deref(), Some(expected));
     }
 
