@@ -148,6 +148,24 @@ fn a_claim_that_waits_for_a_snapshot_without_data_counts_as_lost() {
 }
 
 #[test]
+fn a_claim_that_was_about_to_be_bound_does_not_get_a_volume_that_is_gone() {
+    let annotations = json!({"pv.kubernetes.io/provisioned-by": "disk.roadstead.dev"});
+    let past = cluster(&[
+        (CLAIM, json!({})),
+        (VOLUME, with(&cloud_volume(), &[("metadata.annotations", annotations)])),
+    ]);
+    let empty = EntryMap::new();
+
+    for plan in
+        [fork(&empty, &past, with_volumes(), NOW), restore(&empty, &past, RestoreOptions::default(), NOW)]
+    {
+        let after = applied(EntryMap::new(), &plan.ops);
+        assert_eq!([CLAIM, VOLUME].map(|location| after.contains_key(&key(location))), [true, false]);
+        assert_eq!(warnings(&plan), "");
+    }
+}
+
+#[test]
 fn a_claim_that_has_grown_shows_its_real_size_and_keeps_its_past_request() {
     let sized_claim = |size: &str| {
         let changes =

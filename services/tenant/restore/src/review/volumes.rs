@@ -117,6 +117,10 @@ impl Review<'_> {
                     self.warnings.add(WarningReason::VolumeContentsNotRestored, &claim);
                 }
                 (None, None | Some(WarningReason::VolumeStateUnknown)) => {}
+                // No pod has written to it. Its claim would bind to it, and never get a volume that exists.
+                (None, Some(_)) if is_recreated && self.is_about_to_be_bound(&volume) => {
+                    self.keep_current(key)
+                }
                 (None, Some(_)) => {
                     self.set_directory_type(key, REQUIRES_DIRECTORY);
                     if !self.is_fork() {
@@ -172,6 +176,15 @@ impl Review<'_> {
                 ((str_at(&claim, "spec.volumeName").to_owned(), claim.uid().to_owned()), key.clone())
             })
             .collect()
+    }
+
+    /// Returns true if a provisioner had created the `past` volume for a desired claim that does not name it yet.
+    fn is_about_to_be_bound(&self, past: &Document) -> bool {
+        let is_waiting = |claim: Document| {
+            claim.uid() == str_at(past, "spec.claimRef.uid") && str_at(&claim, "spec.volumeName").is_empty()
+        };
+        past.annotation(PROVISIONED_BY).is_some()
+            && document_at(&self.desired, &claim_key_of(past)).is_some_and(is_waiting)
     }
 
     /// Returns the reason why the data of the `past` volume may not be available, or `None` if it is.
