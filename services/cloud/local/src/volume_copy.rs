@@ -2,7 +2,7 @@
 //!
 //! All mounted file systems are frozen before the first copy begins, and their writers wait until the last has ended.
 //! Nothing can stop the writers of a raw block device, so the copies count only if the kernel has seen no write to any
-//! of the devices meanwhile.
+//! device without a frozen file system meanwhile.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
@@ -65,10 +65,13 @@ fn freeze_and_copy(
         let Some(device) = &copy.device else { continue };
         device.sync_all()?;
         let number = device.metadata()?.rdev();
-        device_numbers.push(number);
-        if let Some(directory) = open_mount(number) {
-            before_freeze(index)?;
-            freeze.add(directory)?;
+        match open_mount(number) {
+            // Its counters prove nothing: `fsync` works during a freeze, and the kernel counts its flush as a write.
+            Some(directory) => {
+                before_freeze(index)?;
+                freeze.add(directory)?;
+            }
+            None => device_numbers.push(number),
         }
     }
 

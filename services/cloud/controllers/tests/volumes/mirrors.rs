@@ -308,6 +308,16 @@ async fn a_snapshot_and_its_mirror_stay_for_a_waiting_claim() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_waiting_claim_keeps_a_snapshot_for_at_most_one_more_day() {
+    let (cluster, name) = with_mirror().await;
+    claim_from(&cluster, "recovered", "1Mi", &name);
+    for (hours, expected) in [(24, [1, 1, 1]), (1, [0, 0, 0])] {
+        run_for(&cluster, hours * 3600).await;
+        assert_eq!(counts(&cluster), expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn refused_mirrors_stop_nothing_else() {
     let cluster = with_claims(&["data"]).await;
     // The backoff spreads these failures over more than a minute.

@@ -203,6 +203,38 @@ async fn a_set_waits_for_a_quota_that_fits_all_survives_a_lost_response_and_is_d
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_set_that_keeps_failing_pauses_its_pod_only_four_times() {
+    let cluster = with_claims().await;
+    cluster.cloud.offer_snapshot_sets(false);
+    run_agent(&cluster, PauseState::Completed);
+    start_pod(&cluster).await;
+    for _ in 0..12 {
+        cluster.cloud.fail(ProviderCall::EnsureResource, CloudError::Exhausted("no snapshots".to_owned()));
+    }
+    cluster.api.clear_writes();
+    schedule(&cluster, YEAR_SECONDS);
+    run_for(&cluster, 300).await;
+
+    // A pause has two requests.
+    let writes = cluster.api.writes();
+    assert_eq!(writes.iter().filter(|write| write.starts_with("patch nodes ")).count(), 2 * 4, "{writes:?}");
+    expect_set(&cluster, Separate, &[]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_broken_volume_without_a_pod_stops_no_other_snapshot() {
+    let cluster = with_claims().await;
+    let broken = ids_of(&cluster, ResourceKind::Volume).remove(1);
+    cluster.cloud.shared().delete_resource(cluster.id, ResourceKind::Volume, &broken).await.unwrap();
+    schedule(&cluster, YEAR_SECONDS);
+    run_for(&cluster, 120).await;
+
+    assert_eq!(snapshots(&cluster).len(), 1);
+    assert_eq!(failure_reason(&cluster, "data"), Value::Null);
+    assert_eq!(failure_reason(&cluster, "db-wal"), "SnapshotFailed");
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_failed_member_makes_the_source_of_a_fork_retake_its_set() {
     let cluster = with_claims().await;
     start_pod(&cluster).await;

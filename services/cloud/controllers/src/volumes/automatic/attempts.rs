@@ -4,29 +4,19 @@
 //! while their pods are paused. The proof of either is only in this leader's memory until every member has the result,
 //! so the plan deletes each pending set that is not open here. A retry is a new set with new snapshots.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use api_machinery::truncate_text;
-use base_backoff::ExponentialBackoff;
 use cloud_interface::{CloudError, ResourceState, SnapshotSetMember, SnapshotSetSpec};
 use futures::future::join_all;
 
 use super::plan::SnapshotRequest;
-use super::writers::Writers;
+use super::retries::{OpenSet, key_of, reason_of, set_id};
 use super::{desired_snapshot, volume_of};
 use crate::ledger::{LedgerEntry, LedgerResource, SetConsistency, SnapshotReason};
 use crate::volumes::pause::MAX_PAUSE;
 use crate::volumes::resources::{display_name, fields_of};
 use crate::volumes::{JobProgress, JobResult, StorageError, VolumeController};
-
-/// The last of these attempts is kept even if it is not from one moment. With [`RETRY_BACKOFF`], they outlast the
-/// default grace period of a terminating pod, which cannot be paused.
-const MAX_ATTEMPTS: u32 = 4;
-
-/// Each attempt can pause a pod, so a set that keeps failing must be tried rarely.
-const RETRY_BACKOFF: ExponentialBackoff =
-    ExponentialBackoff { initial: Duration::from_secs(5), max: Duration::from_secs(600) };
 
 /// Leaves time to tell the node before it ends the pause by itself.
 const PAUSE_TIMEOUT: Duration = MAX_PAUSE.saturating_sub(Duration::from_secs(2));
@@ -40,24 +30,14 @@ const MAX_CONCURRENT_CALLS: usize = 16;
 /// Every member's entry has the cause, and the manager shows 400 characters of it.
 const MAX_CAUSE_BYTES: usize = 400;
 
-/// This leader's knowledge about its attempts. Both maps have at most one item per volume and purpose.
-#[derive(Default)]
-pub(in crate::volumes) struct SetAttempts {
-    /// By the set's ID.
-    open: BTreeMap<String, OpenSet>,
-    /// The number of failed attempts, and the monotonic time of the next one, by [`failure_key`].
-    failures: BTreeMap<String, (u32, Duration)>,
-}
+/// The time for which a scheduled set without writers waits for some members, while the others are fixed.
+const MAX_MEMBER_DELAY: Duration = Duration::from_secs(30 * 60);
 
-/// A pending set whose members are all in the ledger.
-struct OpenSet {
-    namespace: String,
-    volume_ids: BTreeSet<String>,
-    /// The writers before the first call.
-    writers: Writers,
-    accepts_separate: bool,
-    /// False if certainly no snapshot has been created.
-    may_exist: bool,
+/// A member whose snapshot is missing, or can still change.
+struct UnfixedMember {
+    volume_id: String,
+    /// The failure of its last call.
+    error: Option<CloudError>,
 }
 
 /// The result of one step of an attempt.
@@ -81,64 +61,6 @@ fn new_writer() -> AttemptOutcome {
     disturbed("a pod started while the snapshots were taken; try again when the pods have settled")
 }
 
-/// Identifies a set across its attempts.
-pub(super) fn failure_key<'a>(reason: SnapshotReason, volume_ids: impl Iterator<Item = &'a str>) -> String {
-    format!("{reason:?}/{}", volume_ids.min().unwrap_or_default())
-}
-
-fn reason_of(members: &[LedgerEntry]) -> SnapshotReason {
-    let origin = members.iter().find_map(LedgerEntry::snapshot_origin);
-    origin.map_or(SnapshotReason::Scheduled, |origin| origin.reason)
-}
-
-fn key_of(members: &[LedgerEntry]) -> String {
-    failure_key(reason_of(members), members.iter().map(volume_of))
-}
-
-fn set_id(members: &[LedgerEntry]) -> String {
-    members.iter().find_map(LedgerEntry::snapshot_set).map(|set| set.id.clone()).unwrap_or_default()
-}
-
-impl SetAttempts {
-    pub(super) fn open_sets(&self) -> BTreeSet<String> {
-        self.open.keys().cloned().collect()
-    }
-
-    /// Gives up the pending sets of the volume `id`. A pod could otherwise write to it and vanish between two checks.
-    pub(in crate::volumes) fn interrupt(&mut self, id: &str) {
-        self.open.retain(|_, open| !open.volume_ids.contains(id));
-    }
-
-    /// Forgets a set that is being deleted.
-    pub(super) fn close(&mut self, members: &[LedgerEntry]) {
-        self.open.remove(&set_id(members));
-    }
-
-    /// Returns the monotonic time before which the set `key` must not be tried again.
-    pub(super) fn retry_time(&self, key: &str) -> Duration {
-        self.failures.get(key).map(|(_, retry_time)| *retry_time).unwrap_or_default()
-    }
-
-    pub(super) fn record_failure(&mut self, members: &[LedgerEntry], now: Duration) {
-        let (count, retry_time) = self.failures.entry(key_of(members)).or_default();
-        *count = count.saturating_add(1);
-        *retry_time = now + RETRY_BACKOFF.after(*count);
-    }
-
-    pub(super) fn record_success(&mut self, members: &[LedgerEntry]) {
-        self.failures.remove(&key_of(members));
-    }
-
-    /// Forgets the failures of the sets that are not being retried, such as those of a fork that has ended.
-    pub(super) fn forget_old_failures(&mut self, now: Duration) {
-        self.failures.retain(|_, (_, retry_time)| now < *retry_time + RETRY_BACKOFF.max);
-    }
-
-    fn is_last_attempt(&self, members: &[LedgerEntry]) -> bool {
-        self.failures.get(&key_of(members)).is_some_and(|(count, _)| *count >= MAX_ATTEMPTS - 1)
-    }
-}
-
 impl VolumeController {
     /// Records all members of a new set, if the limits allow all of them.
     pub(super) async fn open_set(
@@ -147,7 +69,12 @@ impl VolumeController {
         members: &[LedgerEntry],
     ) -> Result<(), StorageError> {
         let size_bytes: u64 = members.iter().map(|member| fields_of(member).size_bytes).sum();
-        self.check_limits_of_several(&members[0], members.len(), size_bytes)?;
+        if let Err(error) = self.check_limits_of_several(&members[0], members.len(), size_bytes) {
+            let largest = members.iter().max_by_key(|member| fields_of(member).size_bytes);
+            self.set_attempts.failing_volumes.extend(largest.map(|member| volume_of(member).to_owned()));
+            return Err(error);
+        }
+
         let writers = self.writers_of(&request.namespace, members).await?;
         self.record_members(members).await?;
 
@@ -157,6 +84,7 @@ impl VolumeController {
             writers,
             accepts_separate: request.accepts_separate,
             may_exist: false,
+            started_at: self.context.clock.monotonic(),
         };
         self.set_attempts.open.insert(set_id(members), open);
         Ok(())
@@ -164,6 +92,10 @@ impl VolumeController {
 
     /// Takes the next step of a pending set. Returns `Done` once all members have the result.
     pub(super) async fn decide_set(&mut self, members: &mut [LedgerEntry]) -> JobResult {
+        if self.waits_for_retry(&key_of(members)) {
+            return Ok(JobProgress::Waiting);
+        }
+
         // Unless it is put back, the plan deletes the set after any failure below.
         let id = set_id(members);
         let Some(mut open) = self.set_attempts.open.remove(&id) else { return Ok(JobProgress::Waiting) };
@@ -173,6 +105,9 @@ impl VolumeController {
         let (consistency, cause) = match outcome {
             Ok(AttemptOutcome::OneMoment) => (SetConsistency::OneMoment, String::new()),
             Ok(AttemptOutcome::Unfinished(result)) => {
+                if result.is_err() {
+                    self.set_attempts.record_failure(members, self.context.clock.monotonic());
+                }
                 self.record_members(members).await?;
                 self.set_attempts.open.insert(id, open);
                 return result;
@@ -229,7 +164,7 @@ impl VolumeController {
 
     /// Chooses the method and applies it. It notes the IDs of new snapshots in `members`, but writes no entry.
     async fn attempt(
-        &self,
+        &mut self,
         members: &mut [LedgerEntry],
         open: &mut OpenSet,
     ) -> Result<AttemptOutcome, StorageError> {
@@ -271,17 +206,35 @@ impl VolumeController {
     }
 
     async fn snapshot_without_writers(
-        &self,
+        &mut self,
         members: &mut [LedgerEntry],
         open: &mut OpenSet,
         is_fixed_at_start: bool,
     ) -> Result<AttemptOutcome, StorageError> {
         open.may_exist = true;
-        let is_fixed = match self.snapshot_each(members, is_fixed_at_start).await {
-            Ok(is_fixed) => is_fixed,
-            Err(error) if error.is_outcome_certain() => return Err(error.into()),
-            Err(error) => return Ok(AttemptOutcome::Unfinished(Err(error.into()))),
-        };
+        let unfixed = self.snapshot_each(members, is_fixed_at_start).await;
+        let is_fixed = unfixed.is_empty();
+        let is_overdue = reason_of(members) == SnapshotReason::Scheduled
+            && unfixed.len() < members.len()
+            && self.context.clock.monotonic() > open.started_at + MAX_MEMBER_DELAY;
+
+        let mut uncertain_error = None;
+        for UnfixedMember { volume_id, error } in unfixed {
+            if let Some(error) = error.as_ref().filter(|error| error.is_outcome_certain()) {
+                self.set_attempts.failing_volumes.insert(volume_id);
+                return Err(error.clone().into());
+            }
+            // A set that has such a volume although it is known to be failing cannot do without it, and keeps waiting.
+            if is_overdue && self.set_attempts.failing_volumes.insert(volume_id.clone()) {
+                let message =
+                    format!("the snapshot of volume {volume_id} takes too long; the set is taken again");
+                return Err(StorageError::new("SnapshotFailed", message));
+            }
+            uncertain_error = uncertain_error.or(error);
+        }
+        if let Some(error) = uncertain_error {
+            return Ok(AttemptOutcome::Unfinished(Err(error.into())));
+        }
 
         if self.writers_of(&open.namespace, members).await?.has_more_than(&open.writers) {
             return Ok(new_writer());
@@ -321,7 +274,7 @@ impl VolumeController {
     }
 
     async fn snapshot_in_pause(
-        &self,
+        &mut self,
         members: &mut [LedgerEntry],
         open: &mut OpenSet,
         is_fixed_at_start: bool,
@@ -335,6 +288,15 @@ impl VolumeController {
                 "node {node} still has the volumes of a pod that is gone; wait until it has unmounted them"
             )));
         }
+        if !self.set_attempts.has_pauses_left(members) {
+            return Ok(AttemptOutcome::NotOneMoment {
+                cause:
+                    "the snapshots failed in each of several pauses of the pod; see the Events of its claims"
+                        .to_owned(),
+                is_worth_retrying: false,
+            });
+        }
+
         let pause = match self.pause_writes(node, pods).await {
             Ok(pause) => pause,
             Err(error) => {
@@ -344,6 +306,8 @@ impl VolumeController {
                 )));
             }
         };
+
+        self.set_attempts.record_pause(members);
 
         // The pod waits, so nothing but the provider's calls happens until the pause has ended.
         open.may_exist = true;
@@ -358,8 +322,8 @@ impl VolumeController {
                      them, or keep its data on one volume",
                     MAX_PAUSE.as_secs()
                 ),
-                // A schedule would hold up the pod this long several times in every period.
-                is_worth_retrying: reason_of(members) == SnapshotReason::Fork,
+                // Each retry would hold up the pod this long again.
+                is_worth_retrying: false,
             });
         };
         result?;
@@ -378,23 +342,29 @@ impl VolumeController {
         members: &mut [LedgerEntry],
         is_fixed_at_start: bool,
     ) -> Result<(), CloudError> {
-        while !self.snapshot_each(members, is_fixed_at_start).await? {
+        loop {
+            let unfixed = self.snapshot_each(members, is_fixed_at_start).await;
+            if unfixed.is_empty() {
+                return Ok(());
+            }
+            if let Some(error) = unfixed.into_iter().find_map(|member| member.error) {
+                return Err(error);
+            }
             tokio::time::sleep(PAUSE_POLL_INTERVAL).await;
         }
-        Ok(())
     }
 
-    /// Starts a single snapshot for each member, or checks it. Returns true if none can still change. A failed one is
-    /// noticed when the set is finished.
+    /// Starts a single snapshot for each member, or checks it, and stops soon after a call has failed. Returns nothing
+    /// if all are fixed. A snapshot in the state `Failed` is noticed when the set is finished.
     async fn snapshot_each(
         &self,
         members: &mut [LedgerEntry],
         is_fixed_at_start: bool,
-    ) -> Result<bool, CloudError> {
-        let mut unfixed: Vec<&mut LedgerEntry> =
+    ) -> Vec<UnfixedMember> {
+        let mut remaining: Vec<&mut LedgerEntry> =
             members.iter_mut().filter(|member| !is_fixed_at_start || member.id().is_none()).collect();
-        let mut is_fixed = true;
-        for chunk in unfixed.chunks_mut(MAX_CONCURRENT_CALLS) {
+        let mut unfixed = Vec::new();
+        for chunk in remaining.chunks_mut(MAX_CONCURRENT_CALLS) {
             let mut calls = Vec::new();
             for member in chunk.iter() {
                 calls.push(self.ensure(member, desired_snapshot(member)));
@@ -402,13 +372,20 @@ impl VolumeController {
             let results = join_all(calls).await;
 
             for (member, result) in chunk.iter_mut().zip(results) {
-                let snapshot = result?;
-                is_fixed &= is_fixed_at_start || snapshot.state != ResourceState::Pending;
-                if member.id().is_none() {
-                    **member = member.as_created(&snapshot.id, self.context.now());
+                if let Ok(snapshot) = &result {
+                    if member.id().is_none() {
+                        **member = member.as_created(&snapshot.id, self.context.now());
+                    }
+                    if is_fixed_at_start || snapshot.state != ResourceState::Pending {
+                        continue;
+                    }
                 }
+                unfixed.push(UnfixedMember { volume_id: volume_of(member).to_owned(), error: result.err() });
+            }
+            if unfixed.iter().any(|member| member.error.is_some()) {
+                break;
             }
         }
-        Ok(is_fixed)
+        unfixed
     }
 }

@@ -1,13 +1,14 @@
 //! Takes and deletes the snapshots that no user has requested: scheduled ones, last ones, and those for forks.
 //!
 //! They are recorded in the ledger, so they survive the deletion of a namespace and a restore. Scheduled ones and those
-//! for forks are taken as sets. `plan` decides for the whole cluster, `writers` finds the pods of a set's volumes, and
-//! `attempts` brings the snapshots of several volumes to one moment.
+//! for forks are taken as sets. `plan` decides for the whole cluster, `writers` finds the pods of a set's volumes,
+//! `attempts` brings the snapshots of several volumes to one moment, and `retries` remembers their failures.
 
 mod attempts;
 mod plan;
 #[cfg(test)]
 mod plan_tests;
+mod retries;
 mod writers;
 
 use std::collections::BTreeMap;
@@ -19,8 +20,8 @@ use base_clock::Timestamp;
 use cloud_interface::{ClientToken, DesiredResource, ResourceState};
 use rand::RngExt;
 
-pub(super) use self::attempts::SetAttempts;
 use self::plan::{Candidate, PlanInputs, SetAction, SnapshotRequest};
+pub(super) use self::retries::SetAttempts;
 use super::claims::FILE_SYSTEMS;
 use super::objects::{CLAIMS, NAMESPACES, SNAPSHOT_FAILED_CONDITION, VOLUMES, str_at};
 use super::resources::{fields_of, resting_spec};
@@ -64,8 +65,6 @@ impl VolumeController {
         let follows_backups = desired.last_snapshots_follow_backups && settings.retention_seconds.is_none();
         let backup_retention = (self.context.fleet_policy)().backup_retention.filter(|_| follows_backups);
 
-        let now = self.context.clock.monotonic();
-        self.set_attempts.forget_old_failures(now);
         let entries = self.storage_entries();
         let open_sets = self.set_attempts.open_sets();
         let inputs = PlanInputs {
@@ -79,6 +78,7 @@ impl VolumeController {
             now: self.context.now(),
             pruning_time: (self.context.pruning_time)(),
         };
+        self.set_attempts.forget_obsolete_failures(&inputs);
 
         // One set's failure must not stop the others.
         let mut outcome = Ok(JobProgress::Done);
@@ -88,7 +88,9 @@ impl VolumeController {
                     let result = self.finish_set(&mut members).await;
                     self.report_set(&members, result).await
                 }
-                SetAction::Delete(members) => self.delete_set(&members).await,
+                SetAction::Delete(members) => {
+                    self.delete_set(&members, plan::may_stay_for_claims(&inputs, &members)).await
+                }
             };
             combine(&mut outcome, result);
         }
@@ -143,7 +145,8 @@ impl VolumeController {
         };
 
         let mut outcome = Ok(JobProgress::Done);
-        for candidates in request.sets(&pods) {
+        let sets = request.sets(&pods, &self.set_attempts.failing_volumes);
+        for candidates in sets {
             let started_at = self.context.clock.monotonic();
             combine(&mut outcome, self.start_set(request, &candidates).await);
             if candidates.len() > 1 {
@@ -156,12 +159,19 @@ impl VolumeController {
         outcome
     }
 
-    async fn start_set(&mut self, request: &SnapshotRequest, candidates: &[Candidate]) -> JobResult {
-        let key =
-            attempts::failure_key(request.reason, candidates.iter().filter_map(|item| item.volume.id()));
-        let retry_time = self.set_attempts.retry_time(&key);
-        if self.context.clock.monotonic() < retry_time {
+    /// Returns true if the set `key` has failed too recently, and enqueues its next attempt.
+    fn waits_for_retry(&mut self, key: &str) -> bool {
+        let retry_time = self.set_attempts.retry_time(key);
+        let is_early = self.context.clock.monotonic() < retry_time;
+        if is_early {
             self.queue.add_at(VolumeKey::AutomaticSnapshots, retry_time);
+        }
+        is_early
+    }
+
+    async fn start_set(&mut self, request: &SnapshotRequest, candidates: &[Candidate]) -> JobResult {
+        let key = retries::failure_key(request.reason, candidates.iter().filter_map(|item| item.volume.id()));
+        if self.waits_for_retry(&key) {
             return Ok(JobProgress::Waiting);
         }
 
@@ -217,6 +227,7 @@ impl VolumeController {
                     if members.len() > 1 {
                         let now = self.context.clock.monotonic();
                         self.set_attempts.record_failure(members, now);
+                        self.set_attempts.failing_volumes.insert(volume_of(member).to_owned());
                     }
                     self.delete_members(members).await?;
                     return Err(StorageError::new("SnapshotFailed", error.message));
@@ -356,14 +367,16 @@ impl VolumeController {
         result
     }
 
-    async fn delete_set(&mut self, members: &[LedgerEntry]) -> JobResult {
+    async fn delete_set(&mut self, members: &[LedgerEntry], may_stay_for_claims: bool) -> JobResult {
         // A restore or a user may have chosen the set just before it expired.
         let claims = self.read_all(&CLAIMS).await?;
         let is_chosen = members
             .iter()
             .filter_map(LedgerEntry::id)
             .any(|id| claims.iter().any(|claim| restored::waits_for_snapshot(claim, id)));
-        if !is_chosen && !mirrors::has_waiting_claim(&self.context, &claims, members).await? {
+        let is_awaited =
+            may_stay_for_claims && mirrors::has_waiting_claim(&self.context, &claims, members).await?;
+        if !is_chosen && !is_awaited {
             self.delete_members(members).await?;
         }
         Ok(JobProgress::Done)

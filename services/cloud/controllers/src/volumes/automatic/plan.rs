@@ -6,10 +6,14 @@ use std::time::Duration;
 use base_clock::Timestamp;
 use cloud_interface::{ResourceKind, VolumeCopy, VolumeSnapshotSettings};
 
+use super::retries::reason_of;
 use super::writers::MountingPod;
 use crate::ledger::{LedgerEntry, SetConsistency, SnapshotReason};
 use crate::snapshot_sets::{RETRY_INFIX, RecordedSet, is_snapshot_for, recorded_sets};
 use crate::volumes::resources::fields_of;
+
+/// The time after its retention for which a set stays for a pending claim. Every editor of a namespace can create one.
+const MAX_EXPIRY_DELAY: Duration = Duration::from_secs(24 * 3600);
 
 /// The facts from which the plans decide.
 #[derive(Clone, Copy)]
@@ -62,7 +66,7 @@ enum SnapshotNeed {
     Due,
     /// It has a snapshot from this period, and gets another only in a set with a volume that is due.
     Current,
-    /// Its last snapshot is not ready.
+    /// Its latest snapshot is not ready.
     Busy,
 }
 
@@ -106,11 +110,23 @@ fn is_needed_by_fork(inputs: &PlanInputs<'_>, set: &RecordedSet<'_>) -> bool {
     set.members.iter().any(|member| inputs.outgoing.iter().any(|copy| is_snapshot_for(member, copy)))
 }
 
-fn has_expired(inputs: &PlanInputs<'_>, set: &RecordedSet<'_>, sets: &[RecordedSet<'_>]) -> bool {
-    let retention = match set.reason() {
+fn retention_of(inputs: &PlanInputs<'_>, reason: SnapshotReason) -> Duration {
+    match reason {
         SnapshotReason::BeforeDeletion => inputs.last_snapshot_retention,
         _ => inputs.settings.retention(),
-    };
+    }
+}
+
+/// Returns true if the deletion of these members of a set still waits for the claims that name their mirrors.
+pub(super) fn may_stay_for_claims(inputs: &PlanInputs<'_>, members: &[LedgerEntry]) -> bool {
+    let lifetime = retention_of(inputs, reason_of(members)) + MAX_EXPIRY_DELAY;
+    members
+        .iter()
+        .any(|member| inputs.now < member.created_at.saturating_add(lifetime).unwrap_or(Timestamp::MAX))
+}
+
+fn has_expired(inputs: &PlanInputs<'_>, set: &RecordedSet<'_>, sets: &[RecordedSet<'_>]) -> bool {
+    let retention = retention_of(inputs, set.reason());
     let expires_at = set.created_at().saturating_add(retention).unwrap_or(Timestamp::MAX);
 
     inputs.pruning_time.is_some_and(|time| expires_at <= time)
@@ -162,7 +178,14 @@ pub(super) fn plan_new(inputs: &PlanInputs<'_>) -> Vec<SnapshotRequest> {
         request.candidates.push(Candidate { volume: volume.clone(), claim: claim.to_owned(), token, need });
     };
 
-    for copy in inputs.outgoing {
+    // While only some members of a fork's set are deleted, a new set would lack the other volumes.
+    let sets = recorded_sets(inputs.entries);
+    let is_half_deleted = sets
+        .iter()
+        .any(|set| set.reason() == SnapshotReason::Fork && !set.is_whole() && is_needed_by_fork(inputs, set));
+    let outgoing: &[VolumeCopy] = if is_half_deleted { &[] } else { inputs.outgoing };
+
+    for copy in outgoing {
         let Some(token) = &copy.snapshot_token else { continue };
         // The manager sees that the volume is gone, and ends the copy.
         let Some(volume) = volumes.get(copy.volume_id.as_str()).copied() else { continue };
@@ -175,7 +198,6 @@ pub(super) fn plan_new(inputs: &PlanInputs<'_>) -> Vec<SnapshotRequest> {
         add(Some(copy), volume, copy.claim.as_str(), token, SnapshotNeed::Due);
     }
 
-    let sets = recorded_sets(inputs.entries);
     for (id, claim) in inputs.scheduled_claims {
         let Some(volume) = volumes.get(id.as_str()).copied() else { continue };
         let token = format!("auto-{}-{second}", volume.token);
@@ -201,7 +223,9 @@ fn scheduled_need(inputs: &PlanInputs<'_>, sets: &[RecordedSet<'_>], id: &str) -
     let period_of = |time: Timestamp| (time.as_second() + i64::from(inputs.offset_seconds)) / interval;
 
     match scheduled_sets_of(sets, id).into_iter().max_by_key(|set| set.created_at()) {
-        Some(newest) if !newest.is_ready() => SnapshotNeed::Busy,
+        Some(newest) if newest.origins().any(|origin| origin.volume_id == id && !origin.is_ready) => {
+            SnapshotNeed::Busy
+        }
         Some(newest) if period_of(newest.created_at()) == period_of(inputs.now) => SnapshotNeed::Current,
         _ => SnapshotNeed::Due,
     }
@@ -215,8 +239,13 @@ impl SnapshotRequest {
     /// Returns the members of each new set. `pods` are those of the namespace.
     ///
     /// The volumes of a pod are in one set, also with those of the pods that share one of them. The volumes that no pod
-    /// mounts form one more set, because nothing tells which of them a later pod will use together.
-    pub(super) fn sets(&self, pods: &[MountingPod]) -> Vec<Vec<Candidate>> {
+    /// mounts form one more set, because nothing tells which of them a later pod will use together. On a schedule,
+    /// each of them that is in `failing_volumes` gets a set of its own, so that it does not hold up the others.
+    pub(super) fn sets(
+        &self,
+        pods: &[MountingPod],
+        failing_volumes: &BTreeSet<String>,
+    ) -> Vec<Vec<Candidate>> {
         let mut unmounted = self.candidates.clone();
         let mut sets: Vec<Vec<Candidate>> = Vec::new();
         for pod in pods.iter().filter(|pod| !pod.is_finished) {
@@ -230,6 +259,12 @@ impl SnapshotRequest {
         }
 
         unmounted.retain(|candidate| candidate.need == SnapshotNeed::Due);
+        if self.reason == SnapshotReason::Scheduled {
+            let failing = unmounted.extract_if(.., |candidate| {
+                candidate.volume.id().is_some_and(|id| failing_volumes.contains(id))
+            });
+            sets.extend(failing.map(|candidate| vec![candidate]));
+        }
         sets.push(unmounted);
         sets.retain(|set| has_need(set, SnapshotNeed::Due) && !has_need(set, SnapshotNeed::Busy));
         sets

@@ -93,7 +93,7 @@ fn one_pod(is_hourly: bool) -> TestInputs {
 }
 
 impl TestInputs {
-    /// Describes the actions, the new sets and the reported sets. The set `open` is open.
+    /// Describes the actions, the new sets and the reported sets. The set `open` is open, and the volume `z` is failing.
     fn plan(&self, snapshots: &[LedgerEntry]) -> String {
         let mut entries = snapshots.to_vec();
         let mut scheduled_claims = BTreeMap::new();
@@ -145,7 +145,8 @@ impl TestInputs {
                 ..MountingPod::default()
             });
         }
-        for candidates in plan_new(&inputs).iter().flat_map(|request| request.sets(&pods)) {
+        let failing_volumes = BTreeSet::from(["id-z".to_owned()]);
+        for candidates in plan_new(&inputs).iter().flat_map(|request| request.sets(&pods, &failing_volumes)) {
             let mut tokens: Vec<String> =
                 candidates.iter().map(|item| item.token.replace("361800", "now")).collect();
             tokens.sort();
@@ -212,6 +213,11 @@ fn a_fork_has_its_snapshot_for_as_long_as_it_asks() {
         (vec![], vec![copy("v", None, Some("id-old"))], ""),
         (set("f", Fork, 0, OneMoment)[..1].to_vec(), vec![copy("v", Some("f-0"), None)], "delete f-0"),
         (
+            set("f", Fork, 0, OneMoment)[..1].to_vec(),
+            vec![copy("v", Some("f-0"), None), copy("w", Some("f-1"), None)],
+            "delete f-0",
+        ),
+        (
             vec![],
             vec![copy("v", Some("f-0"), None), copy("w", Some("f-1"), None), copy("v", Some("g-0"), None)],
             "take f-0 f-1, take g-0",
@@ -238,6 +244,26 @@ fn a_set_has_the_volumes_that_pods_join() {
     for (pods, snapshots, expected) in cases {
         let inputs = TestInputs { volumes: "vwx", pods, ..one_volume(true) };
         assert_eq!(inputs.plan(snapshots), expected, "{pods:?} {snapshots:?}");
+    }
+}
+
+#[test]
+fn a_volume_without_a_pod_does_not_hold_up_the_schedule_of_others() {
+    let mut slow = set("s", Scheduled, 99, OneMoment);
+    if let LedgerResource::Snapshot { origin: Some(origin), .. } = &mut slow[1].resource {
+        origin.is_ready = false;
+    }
+    let of_fork = vec![copy("v", Some("f-0"), None), copy("z", Some("f-1"), None)];
+    let unmounted = |volumes| TestInputs { volumes, ..one_volume(true) };
+
+    for (inputs, snapshots, expected) in [
+        (unmounted("vwz"), vec![], "take auto-z-now, take auto-v-now auto-w-now"),
+        (TestInputs { pods: &["vz"], ..unmounted("vz") }, vec![], "take auto-v-now auto-z-now"),
+        (TestInputs { is_hourly: false, outgoing: of_fork, ..unmounted("vz") }, vec![], "take f-0 f-1"),
+        (unmounted("vw"), slow.clone(), "finish s-0 s-1, take auto-v-now"),
+        (one_pod(true), slow, "finish s-0 s-1"),
+    ] {
+        assert_eq!(inputs.plan(&snapshots), expected, "{} {:?}", inputs.volumes, inputs.pods);
     }
 }
 
