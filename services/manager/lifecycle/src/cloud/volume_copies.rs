@@ -164,7 +164,7 @@ async fn advance(state: &LifecycleState, row: &mut VolumeCopiesRow) -> Result<Op
     let Some(fork) = live_cluster(state, row.fork).await? else { return Ok(failed("the fork was deleted")) };
     let source = live_cluster(state, row.source).await?;
 
-    // The source's snapshots are checked until the end, because one that it has lost is taken again.
+    // The source's snapshots are checked until the end, because it can lose them.
     let mut waiting_reason = None;
     let mut snapshots = Vec::new();
     if let Some(source) = &source {
@@ -196,7 +196,7 @@ async fn advance(state: &LifecycleState, row: &mut VolumeCopiesRow) -> Result<Op
     // A deleted source keeps its snapshots until its purge.
     let is_purged = source.is_none() && state.db.cluster_row(row.source).await?.is_none();
     let is_lost = |index: usize| {
-        snapshots.get(index) == Some(&CopyProgress::VolumeGone)
+        snapshots.get(index).is_some_and(|snapshot| is_snapshot_lost(&row.copies[index], snapshot))
             || is_purged
             || (source.is_none() && row.copies[index].snapshot_id.is_none())
     };
@@ -224,8 +224,9 @@ async fn query(
 }
 
 fn record_snapshot(copy: &mut VolumeCopy, snapshot: &CopyProgress) {
-    // The user has chosen an earlier snapshot, so no other may take its place.
-    if copy.snapshot_token.is_none() {
+    // No other may take the place of a granted snapshot. The user has chosen it, or the fork may already have volumes
+    // from the rest of its set.
+    if copy.snapshot_id.is_some() {
         return;
     }
     (copy.snapshot_id, copy.problem) = match snapshot {
@@ -238,6 +239,14 @@ fn record_snapshot(copy: &mut VolumeCopy, snapshot: &CopyProgress) {
             (None, None)
         }
     };
+}
+
+/// Returns true if the source has neither the snapshot nor the volume, or has replaced the snapshot that was granted.
+fn is_snapshot_lost(copy: &VolumeCopy, snapshot: &CopyProgress) -> bool {
+    match snapshot {
+        CopyProgress::SnapshotReady { id } => copy.snapshot_id != Some(shorten(id)),
+        other => *other == CopyProgress::VolumeGone,
+    }
 }
 
 /// Returns the failure if the source has given up on snapshots from one moment for a volume that the fork still needs.
@@ -329,6 +338,25 @@ mod tests {
         copies.iter_mut().for_each(|copy| record_snapshot(copy, &ready));
         let actual: Vec<_> = copies.iter().map(|copy| copy.snapshot_id.as_deref()).collect();
         assert_eq!(actual, [Some("snap-other"), Some("snap-old")]);
+    }
+
+    #[test]
+    fn a_fork_never_gets_the_snapshots_of_a_second_attempt() {
+        let ready = |id: &str| CopyProgress::SnapshotReady { id: id.to_owned() };
+        let waiting = || CopyProgress::Pending { problem: None };
+        let mut copy = copies().remove(0);
+
+        for (snapshot, expected_id, is_lost) in [
+            (waiting(), None, false),
+            (ready("first"), Some("first"), false),
+            (waiting(), Some("first"), false),
+            (ready("second"), Some("first"), true),
+            (CopyProgress::VolumeGone, Some("first"), true),
+        ] {
+            record_snapshot(&mut copy, &snapshot);
+            let actual = (copy.snapshot_id.as_deref(), is_snapshot_lost(&copy, &snapshot));
+            assert_eq!(actual, (expected_id, is_lost), "{snapshot:?}");
+        }
     }
 
     #[test]
