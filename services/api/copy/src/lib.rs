@@ -55,6 +55,7 @@ pub use storage::{
 pub use tokens::{is_automatic_token, is_join_token, is_token_secret, renew_token};
 pub use webhooks::{
     AWAITS_SERVER_ANNOTATION, ServiceName, admission_webhooks, awaited_servers, called_services,
-    matches_new_pods, required_services, selects, set_awaited_servers, webhook_server,
+    changes_new_pods, is_part_of_cluster, matches_new_pods, required_services, selects, set_awaited_servers,
+    webhook_server,
 };
 pub use work::{has_finished, is_active, is_unfinished_work, suspend_finished_work, suspend_work};

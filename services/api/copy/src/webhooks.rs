@@ -6,7 +6,7 @@ use api_machinery::Document;
 use api_machinery::json::{items, text};
 use serde_json::Value;
 
-use crate::object::{ANNOTATIONS, built_in_kind, is_built_in_group, remove_key, set_key};
+use crate::object::{ANNOTATIONS, built_in_kind, is_built_in_group, pod_spec, remove_key, set_key};
 
 /// The annotation of a webhook configuration whose servers have not responded since a copy was written. Its value is
 /// `true` for all servers, or else their [names](webhook_server), separated by commas.
@@ -77,6 +77,23 @@ pub fn matches_new_pods(rules: &Value) -> bool {
             && lists("operations", &["CREATE", "*"])
             && rule["scope"] != "Cluster"
     })
+}
+
+/// Returns true if a webhook of `configuration` may change new pods, as a sidecar injector does.
+pub fn changes_new_pods(configuration: &Document, webhook: &Value) -> bool {
+    configuration.kind() == "MutatingWebhookConfiguration" && matches_new_pods(&webhook["rules"])
+}
+
+/// Returns true for a pod or a workload that may provide the network, the DNS or the storage of every other pod. It cannot
+/// wait for a webhook.
+pub fn is_part_of_cluster(workload: &Document) -> bool {
+    let spec = pod_spec(workload).unwrap_or(&Value::Null);
+    let is_daemon = workload.kind() == "DaemonSet"
+        || workload.get_array("metadata.ownerReferences").iter().any(|owner| owner["kind"] == "DaemonSet");
+
+    workload.namespace() == "kube-system"
+        || text(&spec["priorityClassName"]).starts_with("system-")
+        || (is_daemon && spec["hostNetwork"] == true)
 }
 
 /// Returns true if a Service with this `spec.selector` leads to the pods with these labels.

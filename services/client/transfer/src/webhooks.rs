@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
-use api_copy::{ServiceName, matches_new_pods, pod_spec_path, selects, webhook_id};
+use api_copy::{ServiceName, is_part_of_cluster, matches_new_pods, pod_spec_path, selects, webhook_id};
 use api_machinery::LabelSelector;
 use api_machinery::json::{items, str_at, string_map, text, value_at};
 use base64::Engine;
@@ -157,7 +157,8 @@ impl<'a> WebhookIndex<'a> {
             }
         }
 
-        let system = self.workloads.iter().copied().filter(|workload| is_part_of_cluster(workload));
+        let system =
+            self.workloads.iter().copied().filter(|workload| is_part_of_cluster(&document(workload)));
         needed.extend(system.map(ObjectKey::of));
         needed
     }
@@ -216,12 +217,4 @@ impl<'a> WebhookIndex<'a> {
 fn pod_labels(workload: &Value) -> &Value {
     let template = pod_spec_path(built_in_kind(workload)).and_then(|path| path.strip_suffix("spec"));
     value_at(workload, &format!("{}metadata.labels", template.unwrap_or_default()))
-}
-
-/// Returns true for a workload that may provide the network, the DNS or the storage of every other pod.
-fn is_part_of_cluster(workload: &Value) -> bool {
-    let spec = pod_spec(workload).unwrap_or(&Value::Null);
-    namespace_of(workload) == "kube-system"
-        || text(&spec["priorityClassName"]).starts_with("system-")
-        || (built_in_kind(workload) == "DaemonSet" && spec["hostNetwork"] == true)
 }

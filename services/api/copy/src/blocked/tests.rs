@@ -9,7 +9,7 @@ fn object(kind: &str, name: &str, body: Value) -> Document {
     object.set("apiVersion", "v1");
     object.set("kind", kind);
     object.set("metadata.name", name);
-    if !matches!(kind, "Namespace" | "Node" | "PersistentVolume" | "ValidatingWebhookConfiguration") {
+    if !matches!(kind, "Namespace" | "Node" | "PersistentVolume") && !kind.ends_with("WebhookConfiguration") {
         object.set("metadata.namespace", "a");
     }
     object
@@ -172,5 +172,31 @@ fn a_webhook_whose_server_does_not_start_blocks_the_pods_that_it_checks() {
             workload("Deployment", "web", json!({})),
         ];
         assert_eq!(check(&objects), expected, "{policy} for {selected}");
+    }
+}
+
+#[test]
+fn an_injector_that_fails_open_blocks_pods_only_while_its_server_is_awaited() {
+    for (is_awaited, replicas, expected) in [
+        (true, 1, "server MissingRuntimeClass, web WebhookDown"),
+        (true, 0, ""),
+        (false, 1, "server MissingRuntimeClass"),
+    ] {
+        let webhook = json!({
+            "failurePolicy": "Ignore",
+            "clientConfig": {"service": {"namespace": "a", "name": "hook"}},
+            "rules": [{"apiGroups": [""], "resources": ["pods"], "operations": ["CREATE"]}],
+        });
+        let annotations = json!({"roadstead.dev/awaits-server": is_awaited.to_string()});
+        let configuration = json!({"metadata": {"annotations": annotations}, "webhooks": [webhook]});
+        let server = workload("Deployment", "server", json!({"runtimeClassName": "x"}));
+        let objects = [
+            object("MutatingWebhookConfiguration", "inject", configuration),
+            object("Service", "hook", json!({"spec": {"selector": {"app": "server"}}})),
+            edited(server, |server| server.set("spec.replicas", replicas)),
+            workload("Deployment", "web", json!({})),
+            workload("DaemonSet", "network", json!({"hostNetwork": true})),
+        ];
+        assert_eq!(check(&objects), expected, "{is_awaited} {replicas}");
     }
 }

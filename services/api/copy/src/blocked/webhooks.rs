@@ -8,7 +8,9 @@ use serde_json::Value;
 
 use super::workload::Workload;
 use super::{BlockReason, Cause, ObjectName};
-use crate::{ServiceName, admission_webhooks, matches_new_pods};
+use crate::{
+    ServiceName, admission_webhooks, awaited_servers, changes_new_pods, matches_new_pods, webhook_server,
+};
 
 /// Each webhook is compared with every workload, so their number must be bounded. Clusters have only a few that check
 /// pods and fail closed.
@@ -18,6 +20,8 @@ const MAX_WEBHOOKS: usize = 64;
 struct PodWebhook {
     name: String,
     service: ObjectName,
+    /// True if it rejects pods only until its server has responded, and only while that server has a workload.
+    fails_open: bool,
     namespaces: LabelSelector,
     pods: LabelSelector,
 }
@@ -45,7 +49,14 @@ impl WebhookIndex {
             }
             _ => {
                 let room = MAX_WEBHOOKS - self.webhooks.len();
-                self.webhooks.extend(admission_webhooks(object).iter().filter_map(read_webhook).take(room));
+                let awaited = awaited_servers(object);
+                let fails_closed = |webhook: &&Value| {
+                    webhook["failurePolicy"] != "Ignore"
+                        || (changes_new_pods(object, webhook) && awaited.contains(&webhook_server(webhook)))
+                };
+
+                let webhooks = admission_webhooks(object).iter().filter(fails_closed);
+                self.webhooks.extend(webhooks.filter_map(read_webhook).take(room));
             }
         }
     }
@@ -58,8 +69,8 @@ impl WebhookIndex {
         causes: &mut HashMap<&'a ObjectName, Vec<Cause>>,
     ) {
         let is_down = |webhook: &&PodWebhook| {
-            !objects.contains_key(&webhook.service)
-                || self.has_only_stopped_servers(&webhook.service, workloads, causes)
+            (!webhook.fails_open && !objects.contains_key(&webhook.service))
+                || self.has_only_stopped_servers(webhook, workloads, causes)
         };
         let down: Vec<&PodWebhook> = self.webhooks.iter().filter(is_down).collect();
 
@@ -79,6 +90,7 @@ impl WebhookIndex {
                 let labels = self.namespace_labels.get(&name.namespace);
                 if labels.is_some_and(|labels| webhook.namespaces.matches(labels))
                     && webhook.pods.matches(&workload.pod_labels)
+                    && !(webhook.fails_open && workload.is_part_of_cluster)
                 {
                     causes.entry(name).or_default().push(cause.clone());
                 }
@@ -86,13 +98,14 @@ impl WebhookIndex {
         }
     }
 
-    /// Returns false if no workload is known to serve `service`, because an operator may create one.
+    /// Returns false if no workload is known to serve `webhook`, because an operator may create one.
     fn has_only_stopped_servers(
         &self,
-        service: &ObjectName,
+        webhook: &PodWebhook,
         workloads: &BTreeMap<ObjectName, Workload>,
         causes: &HashMap<&ObjectName, Vec<Cause>>,
     ) -> bool {
+        let service = &webhook.service;
         let Some(selector) = self.service_selectors.get(service) else { return false };
         let mut has_server = false;
         for (name, workload) in workloads {
@@ -101,19 +114,16 @@ impl WebhookIndex {
                 if workload.is_running || (workload.is_due && !causes.contains_key(name)) {
                     return false;
                 }
-                has_server = true;
+                has_server |= workload.is_due || !webhook.fails_open;
             }
         }
         has_server
     }
 }
 
-/// Returns `None` unless the webhook is certain to be called for new pods, and fails closed.
+/// Returns `None` unless the webhook is certain to be called for new pods.
 fn read_webhook(webhook: &Value) -> Option<PodWebhook> {
-    if webhook["failurePolicy"] == "Ignore"
-        || !items(&webhook["matchConditions"]).is_empty()
-        || !matches_new_pods(&webhook["rules"])
-    {
+    if !items(&webhook["matchConditions"]).is_empty() || !matches_new_pods(&webhook["rules"]) {
         return None;
     }
 
@@ -121,6 +131,7 @@ fn read_webhook(webhook: &Value) -> Option<PodWebhook> {
     Some(PodWebhook {
         name: text(&webhook["name"]).to_owned(),
         service: ObjectName::new("services", &service.namespace, &service.name),
+        fails_open: webhook["failurePolicy"] == "Ignore",
         namespaces: LabelSelector::from_json(&webhook["namespaceSelector"]).unwrap_or_default(),
         pods: LabelSelector::from_json(&webhook["objectSelector"]).unwrap_or_default(),
     })

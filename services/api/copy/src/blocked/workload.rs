@@ -10,7 +10,7 @@ use serde_json::Value;
 use super::{BlockReason, CLAIMS, Cause, ObjectName};
 use crate::{
     AWAITS_WEBHOOK_GATE, EMPTY_VOLUME_GATE, Hold, SHARED_VOLUME_GATE, SUSPENDED_LABEL, built_in_kind,
-    has_finished, is_active, pod_spec_path,
+    has_finished, is_active, is_part_of_cluster, pod_spec_path,
 };
 
 /// A pod, or an object that creates pods.
@@ -23,6 +23,7 @@ pub(super) struct Workload {
     pub is_replica: bool,
     /// True for a pod that has started.
     pub is_running: bool,
+    pub is_part_of_cluster: bool,
     pub pod_labels: BTreeMap<String, String>,
     /// The ways in which a copy holds it back.
     pub holds: Vec<Cause>,
@@ -105,6 +106,7 @@ impl Workload {
             is_due,
             is_replica,
             is_running,
+            is_part_of_cluster: is_part_of_cluster(object),
             pod_labels: labels.map(string_map).unwrap_or_default(),
             holds,
             needs: if is_due { needs(spec, object.namespace(), &templates) } else { Vec::new() },

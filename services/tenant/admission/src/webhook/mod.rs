@@ -226,6 +226,11 @@ impl AdmissionPlugin for MutatingAdmissionWebhook {
             match failure {
                 None => {}
                 Some(WebhookError::CallFailed { message: error, .. })
+                    if exemption.holds_pod(hook, attributes, object.as_deref()).await =>
+                {
+                    return Err(startup::held_pod_status(hook, &error));
+                }
+                Some(WebhookError::CallFailed { message: error, .. })
                     if hook.fails_open || exemption.applies(hook, attributes, object.as_deref()).await =>
                 {
                     tracing::info!(webhook = %hook.name, error, "failed to call mutating webhook; ignoring it");

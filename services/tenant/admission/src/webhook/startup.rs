@@ -3,7 +3,7 @@
 //! A fork has its source's webhook configurations, but at first no nodes and no pods. A restore or an undelete can bring
 //! back a server without its pods. Such configurations have an annotation. Until the server has responded once, a failed
 //! call does not reject the requests that a node or a webhook's server needs. All other requests obey the webhook's
-//! failure policy.
+//! failure policy, except that a new pod also waits for a mutating webhook that fails open.
 //!
 //! Switching the policy to `Ignore` would let the application's pods start without their sidecars and checks. The first
 //! response removes the server from the annotation, so that no later leader makes the exception again.
@@ -11,8 +11,11 @@
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use api_copy::{AWAITS_SERVER_ANNOTATION, awaited_servers, selects, set_awaited_servers, webhook_server};
-use api_machinery::{Document, Gvr, Object};
+use api_copy::{
+    AWAITS_SERVER_ANNOTATION, awaited_servers, is_part_of_cluster, selects, set_awaited_servers,
+    webhook_server,
+};
+use api_machinery::{Document, Gvr, Object, Status};
 use serde_json::{Value, json};
 
 use super::hook::ParsedWebhook;
@@ -23,6 +26,11 @@ use crate::yield_timer::YieldTimer;
 /// Nodes join through objects in these namespaces, and the cluster's own network and DNS run there.
 const SYSTEM_NAMESPACES: [&str; 2] = ["kube-public", "kube-system"];
 const SERVICES: Gvr = Gvr::core("services");
+const SERVER_WORKLOADS: [Gvr; 3] = [
+    Gvr::new("apps", "v1", "deployments"),
+    Gvr::new("apps", "v1", "statefulsets"),
+    Gvr::new("apps", "v1", "daemonsets"),
+];
 /// Several servers of one configuration can respond at once. If all attempts conflict, the next response tries again.
 const MAX_PATCH_ATTEMPTS: usize = 3;
 
@@ -109,6 +117,56 @@ impl StartupExemption {
         }
         applies
     }
+
+    /// Returns true if a new pod is rejected after a failed call to the mutating `hook`, although that fails open. The pod
+    /// would run for good without its sidecar, and its controller tries again.
+    pub(super) async fn holds_pod(
+        &self,
+        hook: &ParsedWebhook,
+        attributes: &AdmissionAttributes<'_>,
+        object: Option<&Document>,
+    ) -> bool {
+        let Some(server) = &hook.startup.awaited_server else { return false };
+
+        hook.fails_open
+            && hook.startup.is_waiting()
+            && creates_pod(attributes)
+            && !object.is_some_and(is_part_of_cluster)
+            && !*self.0.get_or_init(|| is_needed_by_servers(attributes, object)).await
+            && has_workload(attributes.lookup, server).await
+    }
+}
+
+/// Returns the error for a pod that [`StartupExemption::holds_pod`] rejects.
+pub(super) fn held_pod_status(hook: &ParsedWebhook, error: &str) -> Status {
+    Status::internal(format!(
+        "failed calling webhook {:?}: {error}; new pods wait for its first response, unless you remove the annotation \
+         {AWAITS_SERVER_ANNOTATION} from the MutatingWebhookConfiguration {}",
+        hook.name, hook.configuration
+    ))
+}
+
+fn creates_pod(attributes: &AdmissionAttributes<'_>) -> bool {
+    attributes.is_resource("", "pods") && attributes.operation == AdmissionOperation::Create
+}
+
+/// Returns true if a workload asks for pods behind the Service `server`. Otherwise the source ran without this server too.
+async fn has_workload(lookup: &dyn ClusterLookup, server: &str) -> bool {
+    let Some((namespace, name)) = server.split_once('/') else { return false };
+    let service = lookup.get(&SERVICES, Some(namespace), name);
+    let Some(selector) = service.and_then(|service| service.field("spec.selector")) else { return false };
+
+    let mut yield_timer = YieldTimer::new();
+    for gvr in SERVER_WORKLOADS {
+        for workload in lookup.list(&gvr, Some(namespace)) {
+            yield_timer.yield_if_due().await;
+            let labels = workload.field("spec.template.metadata.labels").unwrap_or_default();
+            if selects(&selector, &labels) && workload.field("spec.replicas") != Some(json!(0)) {
+                return true;
+            }
+        }
+    }
+    false
 }
 
 async fn is_needed_by_servers(attributes: &AdmissionAttributes<'_>, object: Option<&Document>) -> bool {
@@ -118,9 +176,7 @@ async fn is_needed_by_servers(attributes: &AdmissionAttributes<'_>, object: Opti
     }
 
     let services = server_services(attributes).await;
-    let creates_pod =
-        attributes.is_resource("", "pods") && attributes.operation == AdmissionOperation::Create;
-    let Some(pod) = object.filter(|_| creates_pod) else { return !services.is_empty() };
+    let Some(pod) = object.filter(|_| creates_pod(attributes)) else { return !services.is_empty() };
 
     // Another pod of that namespace would run for good without the changes and checks of the webhooks.
     let labels = pod.get("metadata.labels").unwrap_or(&Value::Null);

@@ -614,6 +614,35 @@ async fn a_forks_webhook_lets_only_nodes_and_servers_start_without_it() {
 }
 
 #[tokio::test]
+async fn pods_wait_for_an_injector_that_fails_open_until_it_has_responded() {
+    const HELD: &str = "new pods wait for its first response";
+    let server = TestWebhookServer::start().await;
+    let client = json!({"service": {"namespace": "ns", "name": "web"}});
+    let hook = server.hook("a.example.com", "", json!({"clientConfig": client, "failurePolicy": "Ignore"}));
+
+    for (configurations, awaits_server, replicas, resource, namespace, app, expected) in [
+        (MUTATING, true, 1, "v1/pods", "other", "shop", HELD),
+        (MUTATING, true, 1, "v1/pods", "ns", "hook", ""),
+        (MUTATING, true, 1, "v1/pods", "kube-system", "dns", ""),
+        (MUTATING, true, 1, "v1/secrets", "other", "", ""),
+        (MUTATING, true, 0, "v1/pods", "other", "shop", ""),
+        (MUTATING, false, 1, "v1/pods", "other", "shop", ""),
+        (VALIDATING, true, 1, "v1/pods", "other", "shop", ""),
+    ] {
+        let mut cluster = cluster_with_server(configurations, hook.clone(), awaits_server);
+        let spec = json!({"replicas": replicas, "template": {"metadata": {"labels": {"app": "hook"}}}});
+        cluster.put(
+            "apps/v1/deployments",
+            json!({"metadata": {"name": "hook", "namespace": "ns"}, "spec": spec}),
+        );
+
+        let outcome = create(&webhook_chain(&server.outbound), &cluster, resource, namespace, app).await;
+        let row = format!("{configurations} {awaits_server} {replicas} {resource} {namespace}");
+        assert_outcome(outcome, expected, &row);
+    }
+}
+
+#[tokio::test]
 async fn a_forks_webhook_fails_closed_once_it_has_responded() {
     let server = TestWebhookServer::start().await;
     let cluster = cluster_with_server(VALIDATING, server.hook("a.example.com", "/deny", json!({})), true);

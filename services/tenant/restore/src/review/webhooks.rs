@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use api_copy::{awaited_servers, selects, set_awaited_servers, webhook_server};
+use api_copy::{awaited_servers, changes_new_pods, selects, set_awaited_servers, webhook_server};
 use api_machinery::Document;
 use base_fair_cpu::pace;
 use serde_json::{Value, json};
@@ -162,10 +162,13 @@ impl Review<'_> {
         servers
     }
 
-    /// A webhook that fails open is not reported. It awaits its server only because another webhook may block that server.
+    /// A webhook that fails open is reported only if pods wait for it. The others await their servers only because another
+    /// webhook may block those.
     fn report_awaited(&mut self, key: &StoreKey, configuration: &Document, servers: &BTreeSet<String>) {
-        let blocks =
-            |hook: &Value| hook["failurePolicy"] != "Ignore" && servers.contains(&webhook_server(hook));
+        let blocks = |hook: &Value| {
+            (hook["failurePolicy"] != "Ignore" || changes_new_pods(configuration, hook))
+                && servers.contains(&webhook_server(hook))
+        };
         if configuration.get_array("webhooks").iter().any(blocks) {
             self.warnings.add(WarningReason::WebhookAwaitsServer, key);
         }
