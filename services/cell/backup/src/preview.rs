@@ -89,7 +89,7 @@ pub(crate) async fn preview(
         None => (past_state, BTreeSet::new()),
     };
 
-    let past_state = backups.without_revoked_rbac(&job, &kind, space.clone(), past_state).await?;
+    let (past_state, _) = backups.without_revoked_rbac(&job, &kind, space.clone(), past_state).await?;
 
     let now = backups.clock.now();
     let admission = hosted.and_then(OpenCluster::admission_settings);

@@ -2,13 +2,14 @@
 //!
 //! Not here: what is done with the state (`restore`, `recover`, `view`).
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use base_fair_cpu::without_permit;
 use base_ids::ClusterId;
 use futures::future::BoxFuture;
 use store_backup::{BackupError, BackupStore, RestorePoint, RestoredState};
-use store_mvcc::KeySpace;
+use store_mvcc::{KeySpace, StoreKey};
 use tenant_restore::DeletedNamespaces;
 
 use crate::jobs::Job;
@@ -71,22 +72,23 @@ impl BackupService {
 
     /// Removes from the state of a restore the permissions that were revoked before their namespace was deleted. The
     /// restore brings back such a namespace with its roles and bindings. `space` is the cluster's present state.
+    /// Also returns the keys of the namespaces that it has checked.
     pub(crate) async fn without_revoked_rbac(
         &self,
         job: &Job,
         kind: &RestoreKind,
         space: Arc<KeySpace>,
         mut state: RestoredState,
-    ) -> Result<RestoredState, RestoreError> {
-        if !matches!(kind, RestoreKind::Restore { with_rbac: false }) {
-            return Ok(state);
+    ) -> Result<(RestoredState, BTreeSet<StoreKey>), RestoreError> {
+        if !kind.withholds_rbac() {
+            return Ok((state, BTreeSet::new()));
         }
 
         let id = job.cluster;
-        let update = move |store: &BackupStore| -> Result<RestoredState, BackupError> {
+        let update = move |store: &BackupStore| -> Result<_, BackupError> {
             let current = without_permit(|| space.entries());
             let Some(mut namespaces) = DeletedNamespaces::find(&state.entries, &current) else {
-                return Ok(state);
+                return Ok((state, BTreeSet::new()));
             };
 
             if let Some(log) = store.log(id)? {
@@ -98,7 +100,7 @@ impl BackupService {
                 }
             }
             namespaces.update_rbac(&mut state.entries);
-            Ok(state)
+            Ok((state, namespaces.into_keys()))
         };
         self.run_job(job, update).await
     }

@@ -103,6 +103,11 @@ pub(crate) struct RestoreJob {
 }
 
 impl RestoreKind {
+    /// Returns true if roles and bindings come back only with a deleted namespace.
+    pub(crate) fn withholds_rbac(&self) -> bool {
+        matches!(self, RestoreKind::Restore { with_rbac: false })
+    }
+
     /// Returns the limits for the next step.
     fn job(&self, hosted: &dyn OpenCluster, has_begun: bool) -> Job {
         let kind = match has_begun || matches!(self, RestoreKind::Fork { may_raise_quota: true, .. }) {
@@ -495,7 +500,8 @@ async fn apply(
 ) -> Result<RestoreJob, RestoreError> {
     let step = job.kind.job(hosted, job.has_begun());
     let space = hosted.group().space().clone();
-    let past_state = backups.without_revoked_rbac(&step, &job.kind, space, past_state).await?;
+    let (past_state, checked_namespaces) =
+        backups.without_revoked_rbac(&step, &job.kind, space, past_state).await?;
 
     let _closed = hosted.backup().gate.close(&job).await?;
     let past_state = Arc::new(past_state);
@@ -508,6 +514,7 @@ async fn apply(
         let past_state = past_state.clone();
         let step = job.kind.job(hosted, job.has_begun());
         let choices = job.choices;
+        let checked_namespaces = checked_namespaces.clone();
         let deleted_volumes = job.deleted_volumes.clone();
         // A job that has begun must end. A claim that gets no volume then says so in a condition.
         let checks_volumes =
@@ -515,6 +522,9 @@ async fn apply(
         let volume_quota_gib = hosted.volume_quota_gib();
         let plan = move || {
             let plan = plan(&kind, choices, &space, &past_state, &deleted_volumes, now)?;
+            if kind.withholds_rbac() {
+                require_checked_namespaces(&space, &past_state, &checked_namespaces)?;
+            }
             if checks_volumes {
                 require_snapshots(&plan)?;
                 require_volume_quota(&plan, &space, volume_quota_gib)?;
@@ -590,6 +600,18 @@ pub(crate) fn plan(
             tenant_restore::undelete(&current, &past_state.entries, &root, options, now)?
         }
     })
+}
+
+/// Rejects a plan if the deletion of a namespace has begun since its permissions were checked. The namespace would return
+/// with revoked ones. The next attempt checks it too.
+fn require_checked_namespaces(
+    space: &KeySpace,
+    past_state: &RestoredState,
+    checked: &BTreeSet<StoreKey>,
+) -> Result<(), RestoreError> {
+    let deleted =
+        tenant_restore::deleted_namespaces(&past_state.entries, &without_permit(|| space.entries()));
+    if deleted.is_subset(checked) { Ok(()) } else { Err(RestoreError::Interrupted) }
 }
 
 /// Rejects a plan with a claim that is to get a new volume, and has no suitable snapshot for it.
@@ -840,6 +862,29 @@ mod tests {
         for (quota_gib, fits) in [(None, true), (Some(4), true), (Some(3), false), (Some(1), false)] {
             assert_eq!(require_volume_quota(&plan, group.space(), quota_gib).is_ok(), fits, "{quota_gib:?}");
         }
+    }
+
+    #[tokio::test]
+    async fn a_namespace_that_was_deleted_after_the_check_interrupts_the_restore() {
+        let key = StoreKey::new("namespaces", "shop");
+        let namespace = serde_json::json!({"apiVersion": "v1", "metadata": {"name": "shop"}});
+        let (body, stamp) = api_machinery::Document::from_value(namespace).unwrap().to_stored();
+        let value = StoredValue { body, stamp: stamp.encode() };
+        let expect = KeyPrecondition::Any;
+        let ops = vec![WriteOp::Put { key: key.clone(), value, expect, expires_at_ms: None, shared: false }];
+        let (group, _) = cluster(KeySpaceLimits::DEFAULT);
+        group.write(WriteCommand { ops, ..WriteCommand::default() }).await.unwrap();
+
+        let at = TimedRevision { revision: group.space().revision(), at_ms: 0 };
+        let past =
+            RestoredState { generation: 0, at, replaced_at_ms: None, entries: group.space().entries() };
+        let may_go_on =
+            |checked: BTreeSet<StoreKey>| require_checked_namespaces(group.space(), &past, &checked).is_ok();
+        assert!(may_go_on(BTreeSet::new()));
+
+        group.write(WriteCommand { ops: vec![delete_op(&key)], ..WriteCommand::default() }).await.unwrap();
+        assert!(!may_go_on(BTreeSet::new()));
+        assert!(may_go_on(BTreeSet::from([key])));
     }
 
     #[test]

@@ -39,7 +39,7 @@ use store_mvcc::{
 };
 
 pub use deletions::{DeletionStart, DeletionTracker};
-pub use namespaces::DeletedNamespaces;
+pub use namespaces::{DeletedNamespaces, deleted_namespaces};
 pub use pools::{PlannedPool, PoolPlan, PoolTemplate, plan_pools};
 pub use review::{
     DeletedVolumeSearch, OtherPoint, PlannedSnapshot, PlannedVolume, SnapshotError, choose_earlier_snapshots,
@@ -174,7 +174,7 @@ fn desired_state(current: &EntryMap, past: &EntryMap, with_rbac: bool, now: Time
                 .any(|parent| current.contains_key(&parent) && !past.contains_key(&parent))
     });
 
-    let returning = namespaces::deleted_since(past, current);
+    let returning = deleted_namespaces(past, current);
     let mut rbac_withheld = 0;
     for (key, entry) in past {
         pace();

@@ -11,7 +11,7 @@ use store_mvcc::{EntryMap, StoreKey, StoredEntry};
 use crate::{entries_of, is_live, namespace_of, new_entry, rules};
 
 /// Returns the keys of the namespaces whose deletion has begun between `past` and `current`.
-pub(crate) fn deleted_since(past: &EntryMap, current: &EntryMap) -> BTreeSet<StoreKey> {
+pub fn deleted_namespaces(past: &EntryMap, current: &EntryMap) -> BTreeSet<StoreKey> {
     let deleted = entries_of(past, "namespaces").filter(|namespace| {
         is_live(namespace) && !current.get(&namespace.key).is_some_and(|now| is_live(now))
     });
@@ -42,9 +42,14 @@ impl NamespaceRbac {
 impl DeletedNamespaces {
     /// Returns `None` if a restore of `past` brings back no namespace.
     pub fn find(past: &EntryMap, current: &EntryMap) -> Option<DeletedNamespaces> {
-        let keys = deleted_since(past, current).into_iter();
+        let keys = deleted_namespaces(past, current).into_iter();
         let namespaces: BTreeMap<_, _> = keys.map(|key| (key, NamespaceRbac::default())).collect();
         (!namespaces.is_empty()).then_some(DeletedNamespaces(namespaces))
+    }
+
+    /// Returns the keys of these namespaces.
+    pub fn into_keys(self) -> BTreeSet<StoreKey> {
+        self.0.into_keys().collect()
     }
 
     /// Applies an entry of a generation's snapshot, or a change. `entry` is `None` for a deletion.
