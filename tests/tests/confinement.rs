@@ -9,10 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use base_net::pki::{Ca, CertificateProfile, YEAR};
 use base_poll::Wait;
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
+use dev_testkit::webhook_pod::WebhookFiles;
 use dev_testkit::{FleetOptions, Kubectl, TestFleet, WebhookServer, rerun_in_namespaces};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
@@ -20,27 +18,6 @@ use serde_json::{Value, json};
 /// Timeout for each step. A new machine imports images.
 const TIMEOUT: Duration = Duration::from_secs(180);
 const WAIT: Wait = Wait::up_to(TIMEOUT);
-
-/// The server of a webhook that labels each new pod, and denies one that is called `forbidden`.
-const WEBHOOK_SERVER: &str = r#"
-import base64, http.server, json, ssl
-class Handler(http.server.BaseHTTPRequestHandler):
-    protocol_version = "HTTP/1.1"
-    def do_POST(self):
-        review = json.loads(self.rfile.read(int(self.headers["content-length"])))
-        request = review.pop("request")
-        review["response"] = {"uid": request["uid"], "allowed": request.get("name") != "forbidden"}
-        if request["kind"]["kind"] == "Pod" and request["operation"] == "CREATE":
-            patch = json.dumps([{"op": "add", "path": "/metadata/labels/checked", "value": "yes"}])
-            review["response"].update(patchType="JSONPatch", patch=base64.b64encode(patch.encode()).decode())
-        body = json.dumps(review).encode()
-        self.wfile.write(b"HTTP/1.1 200 OK\r\ncontent-type: application/json\r\ncontent-length: %d\r\n\r\n%s" % (len(body), body))
-server = http.server.ThreadingHTTPServer(("", 8443), Handler)
-context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-context.load_cert_chain("/mnt/tls.pem")
-server.socket = context.wrap_socket(server.socket, server_side=True, do_handshake_on_connect=False)
-server.serve_forever()
-"#;
 
 /// The demo image has no TLS server, so the webhook's pod uses the machine's Python through the claim `machine`.
 /// `CALL name` stands for a container that calls the outside server with that path, again and again.
@@ -219,16 +196,7 @@ fn configuration(kind: &str, name: &str, client: Value, resource: &str) -> Value
 }
 
 fn install_application(source: &Kubectl, outside: &OutsideServers) -> Result<()> {
-    let ca = Ca::generate("hook")?;
-    let identity = ca.issue(&CertificateProfile {
-        common_name: "hook".to_owned(),
-        dns_names: vec!["hook.default.svc".to_owned()],
-        server: true,
-        lifetime: YEAR,
-        ..CertificateProfile::default()
-    })?;
-    let files =
-        json!({"server.py": WEBHOOK_SERVER, "tls.pem": format!("{}{}", identity.cert_pem, identity.key_pem)});
+    let WebhookFiles { files, ca_bundle } = WebhookFiles::new("hook.default.svc")?;
     apply(
         source,
         &json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "hook"}, "stringData": files}),
@@ -245,7 +213,7 @@ fn install_application(source: &Kubectl, outside: &OutsideServers) -> Result<()>
     source.ok("rollout status deployment/hook --timeout=180s")?;
 
     // This webhook checks every request, also those with which a node joins.
-    let client = json!({"service": {"namespace": "default", "name": "hook"}, "caBundle": STANDARD.encode(ca.cert_pem())});
+    let client = json!({"service": {"namespace": "default", "name": "hook"}, "caBundle": ca_bundle});
     apply(source, &configuration("MutatingWebhookConfiguration", "inside", client, "*/*"))?;
     apply(source, &outside.webhook_configuration())?;
 
@@ -264,9 +232,7 @@ fn install_application(source: &Kubectl, outside: &OutsideServers) -> Result<()>
 
 fn create_fork(fleet: &TestFleet, name: &str, options: &str) -> Result<Kubectl> {
     fleet.cli(&format!("cluster fork demo --name {name} {options}"))?;
-    let kubeconfig = fleet.data().join(format!("{name}.kubeconfig"));
-    std::fs::write(&kubeconfig, fleet.cli(&format!("cluster kubeconfig {name} --certificate"))?)?;
-    Ok(Kubectl::new(&kubeconfig))
+    Ok(Kubectl::new(&fleet.write_kubeconfig(name)?))
 }
 
 /// Gives the fork a node, and returns the node's address once the application runs.

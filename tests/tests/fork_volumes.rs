@@ -11,17 +11,13 @@ use dev_testkit::postgres_pod::{self, first_query, kubectl_for, query};
 use dev_testkit::{FleetOptions, Kubectl, TestFleet, guest};
 use serde_json::Value;
 
+use crate::cluster_copies::{purge, revision, set_snapshots, stored_ids};
+
 const TIMEOUT: Duration = Duration::from_secs(240);
 
 /// Commits one row after the other, until the server ends it.
 const WRITER: &str =
     "DO $$ BEGIN LOOP INSERT INTO orders DEFAULT VALUES; COMMIT; PERFORM pg_sleep(0.002); END LOOP; END $$";
-
-/// Returns the IDs of the provider's volumes and snapshots, including unfinished ones.
-fn stored_ids(fleet: &TestFleet) -> Result<BTreeSet<String>> {
-    let entries = std::fs::read_dir(fleet.data().join("cloud-local/volumes"))?;
-    entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
-}
 
 fn wait_for_stored(fleet: &TestFleet, count: usize) -> Result<()> {
     let goal = format!("the provider has {count} volumes and snapshots");
@@ -33,15 +29,6 @@ fn volume_id(kubectl: &Kubectl) -> Result<String> {
     kubectl.wait_for_output(claim, "Bound", TIMEOUT)?;
     let volume = kubectl.ok("-n shop get pvc data-db-0 -o jsonpath={.spec.volumeName}")?;
     kubectl.ok(&format!("get pv {} -o jsonpath={{.spec.csi.volumeHandle}}", volume.trim()))
-}
-
-fn purge(fleet: &TestFleet, cluster: &str) -> Result<()> {
-    fleet.cli(&format!("cluster delete {cluster} --org demo --purge --yes")).map(drop)
-}
-
-fn set_snapshots(fleet: &TestFleet, setting: &str) -> Result<()> {
-    let command = "cluster settings update --cluster demo --org demo --yes";
-    fleet.cli(&format!("{command} --set volume_snapshots.{setting}")).map(drop)
 }
 
 /// Starts PostgreSQL with the table `orders` in the cluster `demo`.
@@ -63,13 +50,6 @@ fn expect_notes(kubectl: &Kubectl, expected: &str) -> Result<()> {
     let actual = first_query(kubectl, "SELECT string_agg(note, ' ' ORDER BY id) FROM orders")?;
     ensure!(actual == expected, "the orders are {actual:?} instead of {expected:?}");
     Ok(())
-}
-
-/// Returns the revision of the present state of the cluster `demo`.
-fn revision(fleet: &TestFleet) -> Result<u64> {
-    let preview: Value =
-        serde_json::from_str(&fleet.cli("cluster restore demo --org demo --to latest --dry-run -o json")?)?;
-    preview["point"]["revision"].as_u64().context("the preview has no revision")
 }
 
 #[test]

@@ -12,6 +12,7 @@ mod cli;
 mod clients;
 mod cloud;
 mod cloud_isolation;
+mod cluster_copies;
 mod cluster_upgrade;
 mod confinement;
 mod console;

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use base_poll::Wait;
-use dev_testkit::{FleetOptions, Kubectl, TestFleet, stdout_of, tool};
+use dev_testkit::{FleetOptions, Kubectl, TestFleet, helm_command, stdout_of};
 use serde_json::Value;
 
 const CHART: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../services/run/packaging/chart");
@@ -44,12 +44,7 @@ tar -cf roadstead.tar layer.tar config.json manifest.json
 
 /// Runs Helm in the namespace `fleet`, with its caches in `home`.
 fn helm(home: &Path, kubeconfig: &Path, args: &[&str]) -> Result<String> {
-    let mut command = Command::new(tool("helm-4", "helm")?);
-    command.args(args).args(["--namespace", "fleet"]).env("KUBECONFIG", kubeconfig);
-    for variable in ["HELM_CACHE_HOME", "HELM_CONFIG_HOME", "HELM_DATA_HOME", "KUBECACHEDIR"] {
-        command.env(variable, home.join("helm"));
-    }
-    stdout_of(&mut command)
+    stdout_of(helm_command(&home.join("helm"), kubeconfig, "fleet")?.args(args))
 }
 
 fn create_restricted_namespace(kubectl: &Kubectl) -> Result<()> {

@@ -53,8 +53,7 @@ impl TransferReport {
 /// Creates a cluster, waits for its default StorageClass, and returns the path of its kubeconfig.
 fn create_cluster(fleet: &TestFleet, name: &str) -> Result<PathBuf> {
     fleet.cli(&format!("cluster create {name}"))?;
-    let kubeconfig = fleet.data().join(format!("{name}.kubeconfig"));
-    std::fs::write(&kubeconfig, fleet.cli(&format!("cluster kubeconfig {name} --certificate"))?)?;
+    let kubeconfig = fleet.write_kubeconfig(name)?;
     Kubectl::new(&kubeconfig).wait_for_output("get storageclasses", "(default)", TIMEOUT)?;
     Ok(kubeconfig)
 }

@@ -2,11 +2,10 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
-use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use base_poll::Wait;
-use dev_testkit::{FleetOptions, Kubectl, TestFleet, WebhookServer, stdout_of, tool};
+use dev_testkit::{FleetOptions, Kubectl, TestFleet, WebhookServer, helm_command, stdout_of};
 use serde_json::{Value, json};
 
 use super::stock::StockControlPlane;
@@ -89,13 +88,7 @@ fn validate_database(_path: &str, review: &Value) -> Value {
 
 /// Runs Helm on the release `shop`, and returns its output.
 fn helm(kubeconfig: &Path, args: &[&str]) -> Result<String> {
-    let home = kubeconfig.with_extension("helm");
-    let mut command = Command::new(tool("helm-4", "helm")?);
-    command.args(args).args(["--namespace", "shop"]).env("KUBECONFIG", kubeconfig);
-    for variable in ["HELM_CACHE_HOME", "HELM_CONFIG_HOME", "HELM_DATA_HOME", "KUBECACHEDIR"] {
-        command.env(variable, &home);
-    }
-    stdout_of(&mut command)
+    stdout_of(helm_command(&kubeconfig.with_extension("helm"), kubeconfig, "shop")?.args(args))
 }
 
 /// Installs the release, and does what its operator and the EBS driver would do.

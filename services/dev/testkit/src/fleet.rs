@@ -276,6 +276,13 @@ impl TestFleet {
         self.data().join("demo.kubeconfig")
     }
 
+    /// Writes `CLUSTER.kubeconfig` with a client certificate, and returns its path.
+    pub fn write_kubeconfig(&self, cluster: &str) -> Result<PathBuf> {
+        let path = self.data().join(format!("{cluster}.kubeconfig"));
+        std::fs::write(&path, self.cli(&format!("cluster kubeconfig {cluster} --certificate"))?)?;
+        Ok(path)
+    }
+
     pub fn kubectl(&self) -> Kubectl {
         Kubectl::new(&self.demo_kubeconfig())
     }

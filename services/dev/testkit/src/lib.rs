@@ -9,6 +9,8 @@ mod api;
 mod cell_files;
 mod fleet;
 pub mod guest;
+mod helm;
+mod host_image;
 mod isolation;
 mod kubectl;
 mod machine;
@@ -24,12 +26,14 @@ mod time_limits;
 mod tools;
 mod transcript;
 mod webhook;
+pub mod webhook_pod;
 
 pub use api::{ApiClient, Kubeconfig};
 pub use cell_files::CellFiles;
 pub use fleet::{
     FleetOptions, TestFleet, binary_under_test, copy_binary_for_other_users, free_port, is_root,
 };
+pub use helm::helm_command;
 pub use isolation::rerun_in_namespaces;
 pub use kubectl::{CommandOutput, Kubectl};
 pub use machine::{TestMachine, remove_cgroup, write_demo_image};

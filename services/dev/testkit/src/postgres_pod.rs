@@ -2,13 +2,12 @@
 //!
 //! Not here: a server for the manager's database (`postgres`).
 
-use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 use base_poll::Wait;
 
-use crate::{Kubectl, TestFleet, stdout_of};
+use crate::{Kubectl, TestFleet, host_image};
 
 /// Time for a machine to start and import the image, and for the server to recover.
 const START_TIMEOUT: Duration = Duration::from_secs(240);
@@ -45,8 +44,8 @@ spec:
     spec: {storageClassName: cloud, accessModes: [ReadWriteOnce], resources: {requests: {storage: 512Mi}}}
 "#;
 
-/// Writes `postgres.tar` in the format of `docker save`, from the programs in `$1` and their libraries.
-const BUILD_IMAGE: &str = r#"
+/// Copies the programs in `$1` and their libraries.
+const FILL_IMAGE: &str = r#"
 home=${1%/bin}
 programs="$1/postgres $1/initdb $1/psql $home/lib/plpgsql.so $home/lib/dict_snowball.so"
 libraries=$(ldd $programs | grep -o '[[:space:]]/[^ ]*' | sort -u)
@@ -55,26 +54,11 @@ cp /bin/busybox root/bin
 ln -s busybox root/bin/sh
 echo postgres:x:999:999::/data:/bin/sh > root/etc/passwd
 tar -chf - $programs $libraries "/usr/share/postgresql/${home##*/}" /usr/share/zoneinfo/UTC | tar -xf - -C root
-tar -cf layer.tar -C root .
-cat > config.json <<EOF
-{"os": "linux", "architecture": "$(dpkg --print-architecture)", "config": {"Env": ["PATH=$1:/bin"]},
- "rootfs": {"type": "layers", "diff_ids": ["sha256:$(sha256sum layer.tar | cut -c 1-64)"]}}
-EOF
-echo '[{"RepoTags": ["roadstead.local/postgres:1"], "Config": "config.json", "Layers": ["layer.tar"]}]' > manifest.json
-tar -cf postgres.tar layer.tar config.json manifest.json
 "#;
 
 /// Builds the image of [`MANIFEST`], and gives it to the machines of `cluster`.
 pub fn load_image(fleet: &TestFleet, cluster: &str) -> Result<()> {
-    let dir = tempfile::tempdir()?;
-    let mut build = Command::new("sh");
-    stdout_of(
-        build.args(["-ec", BUILD_IMAGE, "sh"]).arg(crate::postgres::programs()?).current_dir(dir.path()),
-    )?;
-
-    let file = dir.path().join("postgres.tar");
-    let file = file.to_str().context("the temporary directory's name is not UTF-8")?;
-    fleet.roadstead(&["image", "load", file, "--org", "demo", "--cluster", cluster]).map(drop)
+    host_image::load(fleet, cluster, "roadstead.local/postgres:1", &crate::postgres::programs()?, FILL_IMAGE)
 }
 
 /// Returns a kubectl for one of the clusters of the organization `demo`.
