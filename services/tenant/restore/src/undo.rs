@@ -5,7 +5,7 @@
 
 use std::collections::HashSet;
 
-use api_copy::{CopyKind, release_lock, renew_token, suspend_work};
+use api_copy::{CopyKind, SUSPENDED_LABEL, is_unfinished_work, release_lock, renew_token, suspend_work};
 use api_kinds::kinds;
 use api_machinery::{Document, Gvr, ObjectStamp};
 use base_fair_cpu::pace;
@@ -133,7 +133,12 @@ fn plan_creation(current: &EntryMap, key: &StoreKey, last: StoredValue) -> Resul
     remove_missing_owners(current, &mut object)?;
 
     // A new object has no status, so work that has finished would run again too.
-    suspend_work(&mut object, CopyKind::Undelete.rules());
+    let is_suspended = suspend_work(&mut object, CopyKind::Undelete.rules());
+    // Resuming must not start a Job that has finished. A pod's last phase says nothing, because its deletion has ended it.
+    if is_suspended && &*key.collection != "pods" && !is_unfinished_work(&past) {
+        object.object_mut("metadata.labels").remove(SUSPENDED_LABEL);
+    }
+
     renew_token(&mut object);
     release_lock(&mut object);
     Ok(UndoPlan { api_version: past.api_version().to_owned(), body: object.into_value() })
@@ -401,6 +406,16 @@ mod tests {
         let options = undo(&cluster(&[("configmaps a/x", json!({}))])).unwrap();
         assert_eq!(options["preconditions"]["uid"], uid("configmaps a/x"));
         assert_eq!(undo(&cluster(&[])), Err(UndoError::DeletedSince));
+    }
+
+    #[test]
+    fn a_deleted_job_can_be_resumed_only_if_it_had_not_finished() {
+        let complete = json!({"conditions": [{"type": "Complete", "status": "True"}]});
+        for (status, is_resumable) in [(json!({"active": 1}), true), (complete, false)] {
+            let job = plan("jobs a/x", json!({"status": status}), Value::Null, &cluster(&[])).unwrap();
+            assert_eq!(job["spec"]["suspend"], true, "{job}");
+            assert_eq!(job["metadata"]["labels"][SUSPENDED_LABEL].is_string(), is_resumable, "{job}");
+        }
     }
 
     #[test]

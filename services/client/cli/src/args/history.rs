@@ -4,7 +4,7 @@ use clap::{Args, Subcommand};
 use fleet_model::backup::{RequestedPoint, RestoreTarget};
 
 use super::audit::{AuditRangeArgs, parse_time};
-use super::{ClusterArgs, ConfirmArgs, Destroys, OutputArgs, PreviewArgs, Reads, examples};
+use super::{ClusterArgs, Destroys, OutputArgs, PreviewArgs, Reads, examples};
 
 #[derive(Debug, Subcommand)]
 pub enum HistoryCommand {
@@ -106,7 +106,7 @@ pub struct UndoArgs {
     #[arg(long, short = 'n', default_value = "default")]
     pub namespace: String,
     #[command(flatten)]
-    pub confirm: ConfirmArgs,
+    pub preview_args: PreviewArgs,
     #[command(flatten)]
     pub output_args: OutputArgs,
 }

@@ -46,15 +46,7 @@ pub(super) async fn run(fleet: &FleetSession, command: HistoryCommand) -> Result
         HistoryCommand::Undo(args) => super::undo::undo(fleet, args).await,
         HistoryCommand::Undelete { target, resource, name, namespace, preview_args, output_args } => {
             let target = fleet.cluster(&target).await?;
-            let request = Undelete {
-                resource,
-                namespace,
-                name,
-                replace_lost_volumes: preview_args.consent.replace_lost_volumes,
-                run_jobs: preview_args.consent.run_jobs,
-                share_volumes: preview_args.consent.share_volumes,
-                allow_inconsistent_volumes: preview_args.allow_inconsistent_volumes,
-            };
+            let request = Undelete { resource, namespace, name, ..Undelete::default() };
             super::undo::undelete(&fleet.client, &target, request, &preview_args, output_args.output).await
         }
     }

@@ -4,6 +4,9 @@
 //! undelete instead, which also brings back the object's dependents.
 
 use anyhow::Result;
+use api_copy::SUSPENDED_LABEL;
+use api_copy::resume::resume_work;
+use api_machinery::Document;
 use client_rest::ManagerClient;
 use fleet_model::backup::Undelete;
 use fleet_model::history::{ChangeType, ObjectChange, UndoRequest};
@@ -11,7 +14,7 @@ use fleet_model::history::{ChangeType, ObjectChange, UndoRequest};
 use super::confirm::confirm;
 use super::{FleetSession, TargetCluster};
 use crate::args::history::{ChangeSelector, UndoArgs};
-use crate::args::{ConfirmArgs, ConsentArgs, OutputFormat, PreviewArgs};
+use crate::args::{OutputFormat, PreviewArgs};
 use crate::exit::CliError;
 use crate::output::{print_result, print_stderr, sanitize};
 
@@ -30,7 +33,7 @@ pub(super) async fn undo(fleet: &FleetSession, args: UndoArgs) -> Result<()> {
     };
     let change = last_change(client, &target, &filters).await?;
     if change.change_type != ChangeType::Deleted {
-        return send(client, &target, change.revision, &args.confirm, output).await;
+        return send(client, &target, change.revision, &args.preview_args, output).await;
     }
 
     // An undelete brings back the object's last version.
@@ -41,27 +44,30 @@ pub(super) async fn undo(fleet: &FleetSession, args: UndoArgs) -> Result<()> {
         let message = format!("the object was created and deleted again since; undo revision {last} instead");
         return Err(CliError::Usage(message).into());
     }
-    let preview_args = PreviewArgs {
-        consent: ConsentArgs::default(),
-        allow_inconsistent_volumes: false,
-        confirm: args.confirm,
-    };
-    undelete(client, &target, request, &preview_args, output).await
+    undelete(client, &target, request, &args.preview_args, output).await
 }
 
-/// Undeletes an object, or creates it again if the user may not undelete.
+/// Undeletes an object, or creates it again if the user may not undelete. `request` gets its flags from `args`.
 pub(super) async fn undelete(
     client: &ManagerClient,
     target: &TargetCluster,
-    mut request: Undelete,
+    request: Undelete,
     args: &PreviewArgs,
     output: OutputFormat,
 ) -> Result<()> {
+    let mut request = Undelete {
+        replace_lost_volumes: args.consent.replace_lost_volumes,
+        run_jobs: args.consent.run_jobs,
+        share_volumes: args.consent.share_volumes,
+        allow_inconsistent_volumes: args.allow_inconsistent_volumes,
+        ..request
+    };
+
     let preview = client.preview_undelete(&target.org, &target.cluster, &request).await;
     if preview.as_ref().is_err_and(|error| error.status() == Some(403)) {
         request.namespace.get_or_insert_with(|| "default".to_owned());
         let revision = last_deletion(client, target, &request).await?;
-        return send(client, target, revision, &args.confirm, output).await;
+        return send(client, target, revision, args, output).await;
     }
     super::backup::undelete(client, target, request, preview, args, output).await
 }
@@ -104,10 +110,15 @@ async fn send(
     client: &ManagerClient,
     target: &TargetCluster,
     revision: u64,
-    args: &ConfirmArgs,
+    preview_args: &PreviewArgs,
     output: OutputFormat,
 ) -> Result<()> {
-    let request = client.plan_undo(&target.org, &target.cluster, revision).await?;
+    let mut request = client.plan_undo(&target.org, &target.cluster, revision).await?;
+    if preview_args.consent.run_jobs {
+        let_work_run(&mut request);
+    }
+
+    let args = &preview_args.confirm;
     let effect = sanitize(&describe(&request));
     if request.change_type == ChangeType::Created && !args.dry_run {
         print_stderr(&effect);
@@ -126,6 +137,15 @@ async fn send(
     print_result(output, &UndoRequest { body: serde_json::Value::Null, ..request }, &sentence)
 }
 
+/// The cluster plans the creation of a Job or a one-off pod in its suspended form.
+fn let_work_run(request: &mut UndoRequest) {
+    if request.change_type == ChangeType::Deleted {
+        let mut object = Document::from_value(request.body.take()).unwrap_or_default();
+        resume_work(&mut object);
+        request.body = object.into_value();
+    }
+}
+
 fn describe(request: &UndoRequest) -> String {
     let object = match &request.namespace {
         Some(namespace) => format!("{} {namespace}/{}", request.plural, request.name),
@@ -133,6 +153,10 @@ fn describe(request: &UndoRequest) -> String {
     };
     match request.change_type {
         ChangeType::Created => format!("This deletes {object}, and the objects that it contains or owns."),
+        ChangeType::Deleted if request.body["metadata"]["labels"][SUSPENDED_LABEL].is_string() => format!(
+            "This creates {object} again, suspended, so that its work is not done twice. See --run-jobs, and later \
+             `roadstead cluster resume`."
+        ),
         ChangeType::Deleted => format!("This creates {object} again, as a new object."),
         ChangeType::Updated => match reverted_fields(request).as_slice() {
             [] => format!("There is nothing to undo, because {object} already has the earlier values."),
@@ -153,5 +177,31 @@ fn collect_fields(patch: &serde_json::Value, path: &str, fields: &mut Vec<String
     let Some(members) = patch.as_object() else { return fields.push(path.to_owned()) };
     for (name, value) in members {
         collect_fields(value, format!("{path}.{name}").trim_start_matches('.'), fields);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_job_that_is_created_again_runs_only_with_consent() {
+        let metadata = json!({"labels": {SUSPENDED_LABEL: "true"}});
+        let mut request = UndoRequest {
+            change_type: ChangeType::Deleted,
+            group: "batch".to_owned(),
+            version: "v1".to_owned(),
+            plural: "jobs".to_owned(),
+            namespace: Some("shop".to_owned()),
+            name: "migrate".to_owned(),
+            body: json!({"apiVersion": "batch/v1", "kind": "Job", "metadata": metadata, "spec": {"suspend": true}}),
+        };
+        assert!(describe(&request).contains("--run-jobs"));
+
+        let_work_run(&mut request);
+        assert_eq!(request.body["spec"]["suspend"], false);
+        assert_eq!(describe(&request), "This creates jobs shop/migrate again, as a new object.");
     }
 }
