@@ -67,12 +67,15 @@ const EXEMPT: &[(&str, &str)] = &[
     ("the key files are outside Terraform", "get_fleet_key rotate_fleet_key retire_fleet_keys"),
     ("an operator confirms what may be lost", "choose_member_disk preview_quorum_recovery recover_quorum"),
     ("an operator confirms what may be lost", "choose_cluster_replica dismiss_cluster_copy"),
-    ("a person reads it before a one-time action", "preview_restore preview_undelete preview_fork"),
+    (
+        "a person reads it before a one-time action",
+        "preview_restore preview_undelete preview_fork preview_resume",
+    ),
     ("`roadstead_cell_state` declares the state of each of a zone's cells", "get_zone update_zone"),
     ("one item of a data source's list", "get_retained_volume get_receipt"),
     (
         "a one-time action on a cluster",
-        "restore_cluster get_restore undelete repair_access finalize_cluster_upgrade",
+        "restore_cluster get_restore undelete resume_cluster repair_access finalize_cluster_upgrade",
     ),
     (
         "a one-time action on a cluster",

@@ -1,4 +1,4 @@
-//! Backup endpoints: restore points, restores, forks and undeletes.
+//! Backup endpoints: restore points, restores, forks and undeletes, and resuming what they hold back.
 
 use base_ids::Slug;
 use fleet_model::ClusterRef;
@@ -7,6 +7,7 @@ use fleet_model::backup::{
     RestorePoints, RestorePreview, RestoreResult, Undelete,
 };
 use fleet_model::history::{ChangeType, UndoRequest};
+use fleet_model::resume::{ResumeCluster, ResumeReport};
 use reqwest::Method;
 use reqwest::header::CONTENT_TYPE;
 use serde_json::Value;
@@ -108,6 +109,27 @@ impl ManagerClient {
         request: &Undelete,
     ) -> Result<RestoreResult> {
         self.run_restore(&cluster_path(org, cluster), "undelete", request).await
+    }
+    /// Shows what [`ManagerClient::resume`] would do, without changing anything.
+    pub async fn preview_resume(
+        &self,
+        org: &Slug,
+        cluster: impl Into<ClusterRef>,
+        request: &ResumeCluster,
+    ) -> Result<ResumeReport> {
+        let ResumeCluster { namespace, share_volumes, replace_lost_volumes } = request;
+        let mut query = format!("share_volumes={share_volumes}&replace_lost_volumes={replace_lost_volumes}");
+        query.extend(namespace.iter().map(|namespace| format!("&namespace={}", encode_segment(namespace))));
+        self.get(&format!("{}/resume-preview?{query}", cluster_path(org, cluster))).await
+    }
+    /// Resumes what a copy has held back, for a few seconds. Repeat it until the report is complete.
+    pub async fn resume(
+        &self,
+        org: &Slug,
+        cluster: impl Into<ClusterRef>,
+        request: &ResumeCluster,
+    ) -> Result<ResumeReport> {
+        self.post(&format!("{}/resume", cluster_path(org, cluster)), Some(request)).await
     }
     /// Returns the Kubernetes request that reverses the change with this revision, without sending it.
     pub async fn plan_undo(

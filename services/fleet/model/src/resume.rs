@@ -5,6 +5,11 @@ use utoipa::ToSchema;
 
 use crate::ClusterQuery;
 
+/// With these limits, a report fits into one gRPC message of 4 MiB.
+const MAX_LISTED_OBJECTS: usize = 1000;
+const MAX_FAILURES: usize = 20;
+const MAX_MESSAGE_BYTES: usize = 600;
+
 /// Request to resume the suspended Jobs, CronJobs and pods, and the workloads whose webhooks exist.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
@@ -35,6 +40,25 @@ pub struct ResumeReport {
     pub failures: Vec<String>,
 }
 
+impl ResumeReport {
+    /// Counts the objects, and lists the first ones.
+    pub fn new(
+        resumed: impl ExactSizeIterator<Item = HeldObject>,
+        held: impl ExactSizeIterator<Item = HeldObject>,
+        is_complete: bool,
+        failures: Vec<String>,
+    ) -> ResumeReport {
+        ResumeReport {
+            resumed_count: resumed.len() as u64,
+            resumed: resumed.take(MAX_LISTED_OBJECTS).collect(),
+            held_count: held.len() as u64,
+            held: held.take(MAX_LISTED_OBJECTS).collect(),
+            is_complete,
+            failures: failures.into_iter().take(MAX_FAILURES).map(|failure| truncate(&failure)).collect(),
+        }
+    }
+}
+
 /// An object that a copy has held back. One with several holds is listed once for each.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct HeldObject {
@@ -49,6 +73,23 @@ pub struct HeldObject {
     pub reason: String,
     /// Says what happens to the object, or why it stays held back.
     pub message: String,
+}
+
+impl HeldObject {
+    /// `namespace` is empty for a cluster-scoped object.
+    pub fn new(resource: &str, namespace: String, name: String, reason: &str, message: &str) -> HeldObject {
+        HeldObject {
+            resource: resource.to_owned(),
+            namespace: Some(namespace).filter(|namespace| !namespace.is_empty()),
+            name,
+            reason: reason.to_owned(),
+            message: truncate(message),
+        }
+    }
+}
+
+fn truncate(text: &str) -> String {
+    text[..text.floor_char_boundary(MAX_MESSAGE_BYTES)].to_owned()
 }
 
 /// Resumes a cluster for a few seconds, or only plans that.

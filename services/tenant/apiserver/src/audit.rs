@@ -452,24 +452,21 @@ impl ControlPlane {
         &self.metrics.webhooks.error_log
     }
 
-    /// Records that a controller in this process has deleted an object.
-    pub(crate) fn audit_deletion(
+    /// Records a write that a client in this process has made, as if it had sent `method` to `path`.
+    pub(crate) fn audit_write(
         &self,
         user: &UserInfo,
         recorder: &AuditAnnotations,
-        gvr: &api_machinery::Gvr,
-        namespace: Option<&str>,
-        name: &str,
+        method: http::Method,
+        path: &str,
     ) {
         if self.audit.get().is_none() {
             return;
         }
-        let prefix = if gvr.group.is_empty() { "api" } else { "apis" };
-        let scope = namespace.map(|namespace| format!("/namespaces/{namespace}")).unwrap_or_default();
-        let name = crate::request::query::encode(name);
-        let path = format!("/{prefix}/{}{scope}/{}/{name}", gvr.api_version(), gvr.resource);
-        let Ok(mut request) = http::Request::delete(&path).body(body::empty()) else { return };
-        let info = RequestInfo::parse(request.method(), &path, &Default::default());
+        let Ok(mut request) = http::Request::builder().method(method).uri(path).body(body::empty()) else {
+            return;
+        };
+        let info = RequestInfo::parse(request.method(), path, &Default::default());
         let id = uuid::Uuid::new_v4().to_string();
         let chain = CredentialChain::of_kind(CredentialKind::InProcess);
         let users = AuditedUsers { user, impersonator: None, chain: &chain };

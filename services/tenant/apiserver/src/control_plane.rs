@@ -401,6 +401,12 @@ impl ControlPlane {
         Arc::new(LocalClient::new(self.clone(), user, fence).exempt())
     }
 
+    /// Like [`ControlPlane::client`], for work that a person has asked for. Its creations and patches are audited too, and
+    /// have the field manager `manager`.
+    pub fn audited_client(self: &Arc<ControlPlane>, user: UserInfo, manager: &str) -> SharedApi {
+        Arc::new(LocalClient::new(self.clone(), user, None).audited(manager))
+    }
+
     /// Wraps `work` so that it runs under this cluster's share of the fair CPU scheduler. Use it for all work
     /// that a tenant causes in a shared process.
     pub fn with_cpu_share<F: Future>(&self, work: F) -> ScheduledFuture<F> {

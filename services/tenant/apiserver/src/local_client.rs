@@ -41,16 +41,37 @@ pub struct LocalClient {
     manager: String,
     /// See [`ControlPlane::exempt_client`].
     exempt: bool,
+    /// See [`ControlPlane::audited_client`].
+    is_audited: bool,
 }
 
 impl LocalClient {
     pub(crate) fn new(plane: Arc<ControlPlane>, user: UserInfo, fence: Option<Term>) -> LocalClient {
         let manager = field_manager_for(&user.name);
-        LocalClient { plane, user, fence, manager, exempt: false }
+        LocalClient { plane, user, fence, manager, exempt: false, is_audited: false }
     }
 
     pub(crate) fn exempt(self) -> LocalClient {
         LocalClient { exempt: true, ..self }
+    }
+
+    pub(crate) fn audited(self, manager: &str) -> LocalClient {
+        LocalClient { is_audited: true, manager: manager.to_owned(), ..self }
+    }
+
+    /// Records a write that has succeeded. Controllers write so much that only their deletions are recorded.
+    fn audit(&self, method: Method, ctx: &RequestContext, gvr: &Gvr, target: RequestTarget<'_>) {
+        if !self.is_audited && method != Method::DELETE {
+            return;
+        }
+
+        let prefix = if gvr.group.is_empty() { "api" } else { "apis" };
+        let scope = target.namespace.map(|namespace| format!("/namespaces/{namespace}")).unwrap_or_default();
+        let mut path = format!("/{prefix}/{}{scope}/{}", gvr.api_version(), gvr.resource);
+        for segment in [target.name, target.subresource].into_iter().filter(|segment| !segment.is_empty()) {
+            path += &format!("/{}", encode(segment));
+        }
+        self.plane.audit_write(&self.user, &ctx.annotations, method, &path);
     }
 
     fn context(&self) -> RequestContext {
@@ -267,12 +288,10 @@ impl ApiClient for LocalClient {
                 return from_document(&result.ok_or_else(Status::no_route)??);
             }
 
-            let written = self
-                .write(
-                    RequestPriority::Normal,
-                    self.plane.registry().create(&self.context(), gvr, namespace, object).boxed(),
-                )
-                .await?;
+            let ctx = self.context();
+            let creation = self.plane.registry().create(&ctx, gvr, namespace, object).boxed();
+            let written = self.write(RequestPriority::Normal, creation).await?;
+            self.audit(Method::POST, &ctx, gvr, RequestTarget { namespace, ..RequestTarget::default() });
             return Ok(written.object);
         };
 
@@ -384,26 +403,21 @@ impl ApiClient for LocalClient {
         }
 
         let registry = self.plane.registry();
-        match subresource {
-            None => Ok(self
-                .write(
-                    RequestPriority::Normal,
-                    registry.patch(&self.context(), gvr, namespace, name, &patch).boxed(),
-                )
-                .await?
-                .object),
-            Some(subresource) => {
-                let output = self
-                    .write(
-                        RequestPriority::Normal,
-                        registry
-                            .patch_subresource(&self.context(), gvr, namespace, name, subresource, &patch)
-                            .boxed(),
-                    )
-                    .await?;
-                self.output_to_object(gvr, output)
+        let ctx = self.context();
+        let patched = match subresource {
+            None => {
+                let write = registry.patch(&ctx, gvr, namespace, name, &patch).boxed();
+                self.write(RequestPriority::Normal, write).await?.object
             }
-        }
+            Some(subresource) => {
+                let write =
+                    registry.patch_subresource(&ctx, gvr, namespace, name, subresource, &patch).boxed();
+                let output = self.write(RequestPriority::Normal, write).await?;
+                self.output_to_object(gvr, output)?
+            }
+        };
+        self.audit(Method::PATCH, &ctx, gvr, target);
+        Ok(patched)
     }
 
     async fn delete(
@@ -429,7 +443,7 @@ impl ApiClient for LocalClient {
             self.plane.registry().delete(&ctx, gvr, namespace, name, &options).boxed(),
         )
         .await?;
-        self.plane.audit_deletion(&self.user, &ctx.annotations, gvr, namespace, name);
+        self.audit(Method::DELETE, &ctx, gvr, RequestTarget { namespace, name, ..RequestTarget::default() });
         Ok(())
     }
 

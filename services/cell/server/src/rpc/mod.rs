@@ -18,6 +18,7 @@ mod quota;
 mod recovery;
 mod reports;
 mod requests;
+mod resume;
 pub(crate) mod server;
 mod service;
 mod usage;

@@ -110,6 +110,9 @@ pub(crate) async fn handle(service: &CellService, request: &QueryClusterRequest)
             })
             .await
         }
+        fleet_model::resume::ResumeQuery::NAME => {
+            respond(json, |query| super::resume::handle(service, id, query)).await
+        }
         fleet_model::key_rotation::KeysQuery::NAME => {
             respond(json, |query| key_rotation::handle(service, id, query)).await
         }

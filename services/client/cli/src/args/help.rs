@@ -49,6 +49,7 @@ const SECTIONS: &[(&str, &[Section])] = &[
                     "import",
                     "export",
                     "load",
+                    "resume",
                     "volume",
                     "receipt",
                 ],

@@ -28,6 +28,7 @@ pub mod key_rotation;
 mod monitoring;
 mod pools;
 mod recovery;
+pub mod resume;
 mod roles;
 pub mod safeguards;
 pub mod service;

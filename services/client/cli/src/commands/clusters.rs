@@ -112,6 +112,11 @@ pub async fn cluster(connection: &ConnectionArgs, command: ClusterCommand) -> Re
     if let ClusterCommand::Load(args) = command {
         return super::transfer::load(args).await;
     }
+    if let ClusterCommand::Resume(args) = &command
+        && let Some(kubeconfig) = &args.to
+    {
+        return super::resume::with_kubeconfig(kubeconfig, args).await;
+    }
 
     let fleet = connect(connection)?;
     let client = &fleet.client;
@@ -149,6 +154,7 @@ pub async fn cluster(connection: &ConnectionArgs, command: ClusterCommand) -> Re
         ClusterCommand::Import(args) => super::transfer::import(&fleet, args).await,
         ClusterCommand::Export(args) => super::transfer::export(&fleet, args).await,
         ClusterCommand::Load(args) => super::transfer::load(args).await,
+        ClusterCommand::Resume(args) => super::resume::in_fleet(&fleet, &args).await,
         ClusterCommand::Volume(command) => super::volumes::run(&fleet, command).await,
         ClusterCommand::Settings(command) => super::settings::run(&fleet, command).await,
         ClusterCommand::Rotation(command) => super::key_rotation::run(&fleet, command).await,

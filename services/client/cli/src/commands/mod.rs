@@ -39,6 +39,7 @@ mod pools;
 mod quorum_recovery;
 mod recovery;
 mod restore_preview;
+mod resume;
 mod retained_volumes;
 mod safeguards;
 mod search;

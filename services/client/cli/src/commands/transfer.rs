@@ -198,7 +198,7 @@ fn summarize(results: &[TransferResult]) -> Result<()> {
     Ok(())
 }
 
-fn read_yaml(path: &Path) -> Result<Value> {
+pub(super) fn read_yaml(path: &Path) -> Result<Value> {
     parse_kubernetes_yaml(&read_document(path)?).with_context(|| format!("cannot use {}", path.display()))
 }
 
@@ -226,7 +226,11 @@ fn export_contents(mut file: Value, path: &Path) -> Result<SourceObjects> {
 }
 
 /// Connects to any cluster. `path` is the file that contains `kubeconfig`.
-async fn connect_to(kubeconfig: &Value, context: Option<&str>, path: &Path) -> Result<KubernetesClient> {
+pub(super) async fn connect_to(
+    kubeconfig: &Value,
+    context: Option<&str>,
+    path: &Path,
+) -> Result<KubernetesClient> {
     let client =
         KubernetesClient::connect(kubeconfig, context, path.parent().unwrap_or(Path::new("."))).await;
     client.with_context(|| format!("cannot use {}", path.display()))

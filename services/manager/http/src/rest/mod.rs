@@ -60,6 +60,7 @@ mod refusals;
 mod replication;
 mod restore_previews;
 mod restores;
+mod resume;
 mod retained_volumes;
 pub mod routes;
 mod safeguards;

@@ -83,8 +83,8 @@ const GROUPS: [OperationGroup; 11] = [
     },
     OperationGroup {
         tag: "Restores and forks",
-        description: "Restore points, restores, undeletes and forks, with their previews.",
-        modules: "backup forks restore_previews restores",
+        description: "Restore points, restores, undeletes and forks, with their previews, and resuming what they hold back.",
+        modules: "backup forks restore_previews restores resume",
     },
     OperationGroup {
         tag: "Audit logs",

@@ -270,6 +270,8 @@ pub(super) fn operations() -> Vec<OperationSpec> {
         operation!(ClusterData, super::restores::restore),
         operation!(ClusterData, super::restores::undelete),
         operation!(ClusterAdmin, super::restores::get),
+        operation!(ClusterData, super::resume::preview),
+        operation!(ClusterData, super::resume::resume),
         operation!(Cluster(Role::Operator), super::recovery::rebuild),
         operation!(Cluster(Role::Operator), super::recovery::accept_state),
         operation!(Cluster(Role::Operator), super::recovery::dismiss_copy),

@@ -166,6 +166,8 @@ async fn an_entry_limits_a_developer(harness: &Harness) {
         ("GET", format!("{SHOP}/restore-preview?point=latest"), None),
         ("GET", format!("{SHOP}/undelete-preview?resource=ns&name=web"), None),
         ("GET", format!("{SHOP}/fork-preview"), None),
+        ("GET", format!("{SHOP}/resume-preview"), None),
+        ("POST", format!("{SHOP}/resume"), None),
         ("POST", format!("{SHOP}/restore"), None),
         ("POST", format!("{SHOP}/undelete"), None),
         ("POST", format!("{SHOP}/join-tokens"), None),
@@ -242,6 +244,8 @@ async fn the_operator_needs_a_grant(harness: &Harness) {
         ("GET", format!("{SHOP}/restore-preview?point=latest"), None),
         ("GET", format!("{SHOP}/undelete-preview?resource=ns&name=web"), None),
         ("GET", format!("{SHOP}/fork-preview"), None),
+        ("GET", format!("{SHOP}/resume-preview"), None),
+        ("POST", format!("{SHOP}/resume"), None),
         ("GET", format!("{SHOP}/proxy/api"), None),
         ("POST", format!("{RED}/forks"), Some(json!({"source": "shop", "name": "copy"}))),
     ] {

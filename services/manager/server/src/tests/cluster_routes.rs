@@ -226,6 +226,8 @@ async fn allowed_sources_guard_objects_and_credentials(harness: &Harness) {
         ("GET", format!("{SHOP}/restore-preview?point=latest"), Value::Null),
         ("GET", format!("{SHOP}/undelete-preview?resource=ns&name=web"), Value::Null),
         ("GET", format!("{SHOP}/fork-preview"), Value::Null),
+        ("GET", format!("{SHOP}/resume-preview"), Value::Null),
+        ("POST", format!("{SHOP}/resume"), Value::Null),
         ("GET", format!("{SHOP}/audit-events"), Value::Null),
         ("GET", format!("{SHOP}/logs"), Value::Null),
         ("PATCH", format!("{SHOP}/audit-sink"), Value::Null),

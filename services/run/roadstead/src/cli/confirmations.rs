@@ -34,6 +34,7 @@ const DESTRUCTIVE_WORDS: &[&str] = &[
 const OTHERS: &[&str] = &[
     "cell recover",
     "cluster load",
+    "cluster resume",
     "cluster rotation start",
     "cluster volume hand-over",
     "fleet choose-disk",
