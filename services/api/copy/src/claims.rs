@@ -6,6 +6,7 @@
 use api_machinery::Document;
 use serde_json::{Map, Value};
 
+use crate::marks::Hold;
 use crate::object::{ANNOTATIONS, set_key};
 
 /// The first `spec.volumeName` that the claim had. See [`original_fields`].
@@ -18,6 +19,31 @@ const CLASS: &str = "storageClassName";
 
 /// A claim with this annotation gets an empty cloud or `local-path` volume, although it has a data source. The value is `true`.
 pub const IGNORE_DATA_SOURCE_ANNOTATION: &str = "disk.roadstead.dev/ignore-data-source";
+
+/// Marks a claim of the class `local-path` that gets a cloud volume, because it was waiting when its cluster got a pool.
+pub const TAKEN_OVER_ANNOTATION: &str = "disk.roadstead.dev/replaces-local-path";
+
+pub(crate) const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
+
+/// The annotations that a claim gets while it is provisioned and bound.
+pub const BINDING_ANNOTATIONS: [&str; 6] = [
+    BIND_COMPLETED,
+    "pv.kubernetes.io/bound-by-controller",
+    "volume.kubernetes.io/selected-node",
+    "volume.kubernetes.io/storage-provisioner",
+    "volume.beta.kubernetes.io/storage-provisioner",
+    "volume.kubernetes.io/storage-resizer",
+];
+
+/// The annotations that tell `cloud-controllers` which snapshot a claim gets.
+pub mod snapshot_source {
+    pub const FROM_SNAPSHOT: &str = "disk.roadstead.dev/from-snapshot";
+    pub const COPY_OF: &str = "disk.roadstead.dev/copy-of";
+    pub const PREVIOUS_FS_TYPE: &str = "disk.roadstead.dev/fs-type";
+    pub const PREVIOUS_POLICY: &str = "disk.roadstead.dev/reclaim-policy";
+    pub const NONCE: &str = "disk.roadstead.dev/restore-nonce";
+    pub(super) const ALL: [&str; 5] = [FROM_SNAPSHOT, COPY_OF, PREVIOUS_FS_TYPE, PREVIOUS_POLICY, NONCE];
+}
 
 const CLOUD_CLASS: &str = "cloud";
 const CLOUD_DRIVER: &str = "disk.roadstead.dev";
@@ -40,6 +66,20 @@ fn original_spec(claim: &Document) -> Map<String, Value> {
     let mut fields: Map<String, Value> = recorded.unwrap_or_default();
     fields.retain(|field, _| CHANGEABLE_FIELDS.contains(&field.as_str()));
     fields
+}
+
+/// Removes all that ties `claim` to its volume, and records the volume's name. The claim also needs a new UID.
+pub fn unbind_claim(claim: &mut Document) {
+    Hold::LostVolume.unmark(claim);
+    let volume = claim.remove("spec.volumeName");
+
+    let annotations = claim.object_mut(ANNOTATIONS);
+    for name in BINDING_ANNOTATIONS.into_iter().chain(snapshot_source::ALL) {
+        annotations.remove(name);
+    }
+    if let Some(volume) = volume {
+        annotations.entry(ORIGINAL_VOLUME_ANNOTATION).or_insert(volume);
+    }
 }
 
 /// Changes a new, unbound claim so that a provisioner gives it an empty volume.

@@ -36,7 +36,8 @@ mod webhooks;
 mod work;
 
 pub use claims::{
-    IGNORE_DATA_SOURCE_ANNOTATION, ORIGINAL_VOLUME_ANNOTATION, original_fields, request_empty_volume,
+    BINDING_ANNOTATIONS, IGNORE_DATA_SOURCE_ANNOTATION, ORIGINAL_VOLUME_ANNOTATION, TAKEN_OVER_ANNOTATION,
+    original_fields, request_empty_volume, snapshot_source, unbind_claim,
 };
 pub use kind::{Consent, CopyKind, CopyRules};
 pub use locks::{LEADER_ANNOTATION, ReleasedLock, declared_lease, is_temporary_hook, release_lock};
@@ -45,7 +46,7 @@ pub use marks::{
     SUSPENDED_LABEL, WORKLOAD_GATES, await_webhooks, awaited_webhooks, gate_workload, has_gate,
     ungate_workload, webhook_id,
 };
-pub use object::{api_group, built_in_kind, is_built_in_group, pod_spec, pod_spec_path};
+pub use object::{api_group, built_in_kind, field_managers, is_built_in_group, pod_spec, pod_spec_path};
 pub use state::{
     SNAPSHOT_MIRROR_LABEL, is_declared, is_runtime_state, is_snapshot_mirror, runtime_state_test,
 };
@@ -58,4 +59,6 @@ pub use webhooks::{
     changes_new_pods, is_part_of_cluster, matches_new_pods, required_services, selects, set_awaited_servers,
     webhook_server,
 };
-pub use work::{has_finished, is_active, is_unfinished_work, suspend_finished_work, suspend_work};
+pub use work::{
+    drop_stale_suspension, has_finished, is_active, is_unfinished_work, suspend_finished_work, suspend_work,
+};

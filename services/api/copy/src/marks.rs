@@ -20,6 +20,9 @@ pub const SHARED_VOLUME_GATE: &str = "roadstead.dev/shared-volume";
 pub const WORKLOAD_GATES: [&str; 3] = [EMPTY_VOLUME_GATE, SHARED_VOLUME_GATE, AWAITS_WEBHOOK_GATE];
 /// The annotation of a workload with [`AWAITS_WEBHOOK_GATE`]. It lists a [`webhook_id`] for each, separated by commas.
 const AWAITED_WEBHOOKS_ANNOTATION: &str = "roadstead.dev/awaited-webhooks";
+/// The annotation of a claim with [`Hold::LostVolume`] that must be created again to get an empty volume. Its value is the
+/// claim's `spec.volumeName`, and is empty if only the claim's data source is lost.
+pub(crate) const LOST_VOLUME_ANNOTATION: &str = "roadstead.dev/lost-volume";
 /// The annotation of a volume whose storage a confined cluster may share with its source. Its value is `true`.
 pub const SHARED_VOLUME_ANNOTATION: &str = "roadstead.dev/shared-with-fork";
 
@@ -53,12 +56,17 @@ impl Hold {
     /// Labels `object` with this hold.
     pub fn mark(self, object: &mut Document) {
         set_key(object, LABELS, HELD_LABEL, self.as_str());
+        if self == Hold::LostVolume {
+            let volume = object.get_str("spec.volumeName").unwrap_or_default().to_owned();
+            set_key(object, ANNOTATIONS, LOST_VOLUME_ANNOTATION, &volume);
+        }
     }
 
     /// Removes the label from `object`, if it names this hold.
     pub fn unmark(self, object: &mut Document) {
         if Hold::of(object) == Some(self) {
             remove_key(object, LABELS, HELD_LABEL);
+            remove_key(object, ANNOTATIONS, LOST_VOLUME_ANNOTATION);
         }
     }
 }
@@ -129,7 +137,7 @@ fn can_be_suspended(object: &Document) -> bool {
     matches!(built_in_kind(object), "CronJob" | "Job")
 }
 
-fn gates_path(object: &Document) -> Option<String> {
+pub(crate) fn gates_path(object: &Document) -> Option<String> {
     let spec_path = match built_in_kind(object) {
         "ControllerRevision" => "data.spec.template.spec",
         kind => pod_spec_path(kind)?,

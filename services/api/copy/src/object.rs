@@ -1,7 +1,8 @@
-//! Tells the kind of an object, and finds the spec of a workload's pods.
+//! Tells the kind of an object, finds the spec of a workload's pods, and reads and edits metadata.
 
 use api_machinery::Document;
-use serde_json::Value;
+use api_machinery::json::text;
+use serde_json::{Value, json};
 
 /// Returns the object's API group, which is empty for the core group.
 pub fn api_group(object: &Document) -> &str {
@@ -53,6 +54,27 @@ pub fn pod_spec_path(kind: &str) -> Option<&'static str> {
 /// Returns the spec of a pod or of a workload's pods.
 pub fn pod_spec(object: &Document) -> Option<&Value> {
     object.get(pod_spec_path(built_in_kind(object))?)
+}
+
+pub(crate) fn controller_uid(object: &Document) -> Option<&str> {
+    let mut owners = object.get_array("metadata.ownerReferences").iter();
+    owners.find(|owner| owner["controller"] == true).map(|owner| text(&owner["uid"]))
+}
+
+/// Returns the `managedFields` for an object that `creator` has created from another one: the `original` entries, and those
+/// that others have added to the `current` ones since.
+pub fn field_managers(original: &[Value], current: &[Value], creator: &str) -> Vec<Value> {
+    let identity = |entry: &Value| ["manager", "operation", "subresource"].map(|field| entry[field].clone());
+    let mut entries = original.to_vec();
+    for entry in current {
+        if !entries.iter().any(|known| identity(known) == identity(entry)) {
+            entries.push(entry.clone());
+        }
+    }
+
+    entries.retain(|entry| entry["manager"] != creator);
+    // An empty list would leave the field unchanged.
+    if entries.is_empty() { vec![json!({})] } else { entries }
 }
 
 pub(crate) const LABELS: &str = "metadata.labels";

@@ -3,8 +3,9 @@
 use api_machinery::Document;
 use serde_json::json;
 
+use crate::claims::BIND_COMPLETED;
 use crate::kind::CopyRules;
-use crate::marks::{Hold, SHARED_VOLUME_ANNOTATION};
+use crate::marks::{Hold, LOST_VOLUME_ANNOTATION, SHARED_VOLUME_ANNOTATION};
 use crate::object::{ANNOTATIONS, api_group, built_in_kind, remove_key, set_key};
 use crate::state::is_declared;
 
@@ -87,13 +88,26 @@ pub fn is_reserved(volume: &Document) -> bool {
     matches!(volume.get_str(CLAIM_UID), Some(RESERVED_IN_STORE | AWAITING_HANDOVER))
 }
 
+/// Returns true for a reserved volume that the user's consent frees. Forks of release 0.2.0 have not labeled theirs. The
+/// cloud disks of an export have no label either, and only their handover frees them.
+pub(crate) fn can_be_shared(volume: &Document) -> bool {
+    let is_labeled = Hold::of(volume) == Some(Hold::SharedVolume);
+    volume.get_str(CLAIM_UID) == Some(RESERVED_IN_STORE) || (is_reserved(volume) && is_labeled)
+}
+
+/// Returns the namespace and name of the claim that a volume refers to, unless that is the placeholder of a reservation.
+pub(crate) fn reserved_claim(volume: &Document) -> Option<(&str, &str)> {
+    match volume.get_str("spec.claimRef.name")? {
+        "reserved-by-fork" | AWAITING_HANDOVER => None,
+        name => Some((volume.get_str("spec.claimRef.namespace").unwrap_or_default(), name)),
+    }
+}
+
 /// Records the user's consent that the copy uses a volume's storage too. It ends a reservation that the source had.
 pub fn share_volume(volume: &mut Document) {
     if is_reserved(volume) {
-        match volume.get_str("spec.claimRef.name") {
-            Some("reserved-by-fork" | AWAITING_HANDOVER) => volume.remove("spec.claimRef"),
-            _ => volume.remove(CLAIM_UID),
-        };
+        let path = if reserved_claim(volume).is_some() { CLAIM_UID } else { "spec.claimRef" };
+        volume.remove(path);
     }
 
     set_key(volume, ANNOTATIONS, SHARED_VOLUME_ANNOTATION, "true");
@@ -105,15 +119,17 @@ pub fn share_volume(volume: &mut Document) {
 /// Through an API, a claim's volume cannot be unnamed later. A claim without one is therefore marked as bound, which makes
 /// it `Lost` in any cluster. It gets no volume, and no pod that uses it is scheduled, until the annotation is removed.
 pub fn hold_claim(claim: &mut Document, hold: Hold, rules: CopyRules) {
-    const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
     if rules.writes_to_store || claim.get_str("spec.volumeName").is_some_and(|name| !name.is_empty()) {
         remove_key(claim, ANNOTATIONS, BIND_COMPLETED);
     } else {
         set_key(claim, ANNOTATIONS, BIND_COMPLETED, "yes");
     }
 
+    hold.mark(claim);
     if rules.writes_to_store {
         claim.set("status", json!({"phase": "Pending"}));
+    } else {
+        // The claim is new, so it can get a volume as it is.
+        remove_key(claim, ANNOTATIONS, LOST_VOLUME_ANNOTATION);
     }
-    hold.mark(claim);
 }

@@ -90,6 +90,14 @@ pub fn suspend_work(object: &mut Document, rules: CopyRules) -> bool {
     true
 }
 
+/// Removes the label from a Job or a CronJob that was resumed by hand, when its user suspends it again. `new` is an update
+/// of `old`. Resuming the copy would otherwise start it.
+pub fn drop_stale_suspension(new: &mut Document, old: &Document) {
+    if old.label(SUSPENDED_LABEL).is_some() && is_active(old) && !is_active(new) {
+        remove_key(new, LABELS, SUSPENDED_LABEL);
+    }
+}
+
 /// A CronJob takes a suspended Job for a running one. With the policy `Forbid` it would never start another Job, and with
 /// `Replace` it would delete this one.
 fn detach_from_cron_job(job: &mut Document) {

@@ -75,7 +75,10 @@ fn hold_volume(planned: &mut PlannedObject, rules: CopyRules, consent: Consent) 
         (VolumeAccess::Free, "uses the same storage as the source, with the reclaim policy Retain")
     } else {
         edit(volume, |volume| reserve_volume(volume, rules));
-        (VolumeAccess::Reserved, "is reserved, because the source uses its storage; see --share-volumes")
+        (
+            VolumeAccess::Reserved,
+            "is reserved, because the source uses its storage; see --share-volumes, and later `roadstead cluster resume`",
+        )
     };
 
     planned.result.add_detail(note);
@@ -109,7 +112,7 @@ fn hold_claim_on(
             edit(claim, |claim| hold_claim(claim, Hold::LostVolume, rules));
             planned
                 .result
-                .add_detail("does not get the source's data, and gets no volume; see --replace-lost-volumes");
+                .add_detail("does not get the source's data, and gets no volume; see --replace-lost-volumes, and later `roadstead cluster resume`");
         }
     }
 }

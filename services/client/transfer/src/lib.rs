@@ -4,6 +4,8 @@
 //! [`plan`] decides what a target gets from either, and what will not work there. [`apply`] writes that plan, and checks
 //! the target afterward. Only the CLI uses this crate, so the service never receives the kubeconfig of a foreign cluster.
 //!
+//! [`resume_copy`] lifts the holds of a copy in a cluster that is reached without a fleet.
+//!
 //! `selection` follows the references between objects, `portable` removes what ties an object to its source, `storage`
 //! maps classes and volumes, and `holds` keeps the copy from acting a second time. `blocked` and `caveats` name what will
 //! not work. These are pure functions.
@@ -34,5 +36,6 @@ pub use api_copy::Consent;
 pub use plan::{PlanOptions, TransferPlan, export, plan};
 pub use read::{SourceObjects, read_all};
 pub use report::{TransferOutcome, TransferResult};
+pub use resume::{preview_resume, resume_copy};
 pub use target::TargetFacts;
 pub use write::{TransferReport, apply};

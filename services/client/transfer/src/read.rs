@@ -172,7 +172,7 @@ async fn list_each(
     for resource in resources {
         // Leases change as often as Events. A copy has only the declared ones, and not their holders.
         let is_lease = resource.api_version.starts_with("coordination.k8s.io/");
-        match list(source, resource, revision.filter(|_| !is_lease)).await {
+        match list(source, resource, revision.filter(|_| !is_lease), None).await {
             Ok(objects) => read.objects.extend(objects),
             Err(ListError::Outdated) => return false,
             Err(ListError::NotServed) => {
@@ -184,16 +184,18 @@ async fn list_each(
     true
 }
 
-/// Returns the present objects of one resource, and none if the cluster does not serve it.
+/// Returns the present objects of one resource, and none if the cluster does not serve it. With `label`, it returns only
+/// those that have this label.
 pub(crate) async fn list_latest(
     cluster: &KubernetesClient,
     api_version: &str,
     kind: &str,
     plural: &str,
+    label: Option<&str>,
 ) -> Result<Vec<Value>> {
     let resource =
         SourceResource { api_version: api_version.into(), kind: kind.into(), plural: plural.into() };
-    match list(cluster, &resource, None).await {
+    match list(cluster, &resource, None, label).await {
         Ok(objects) => Ok(objects),
         Err(ListError::NotServed | ListError::Outdated) => Ok(Vec::new()),
         Err(ListError::Other(error)) => Err(error),
@@ -204,9 +206,11 @@ async fn list(
     source: &KubernetesClient,
     resource: &SourceResource,
     revision: Option<u64>,
+    label: Option<&str>,
 ) -> Result<Vec<Value>, ListError> {
+    let selector = label.map(|label| format!("&labelSelector={}", encode_segment(label))).unwrap_or_default();
     let collection = format!(
-        "{}/{}?limit={PAGE_SIZE}",
+        "{}/{}?limit={PAGE_SIZE}{selector}",
         group_path(&resource.api_version),
         encode_segment(&resource.plural)
     );

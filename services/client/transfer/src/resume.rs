@@ -1,53 +1,103 @@
-//! Sends the requests that [`api_copy::resume`] plans, until it plans no more.
+//! Sends the requests that [`api_copy::resume`] plans to any API server, until it plans no more.
 
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow};
-use api_copy::resume::{Action, RESOURCES, Request, plan};
+use anyhow::{Context, Result, bail};
+use api_copy::Consent;
+use api_copy::resume::{
+    Action, FIELD_MANAGER, Finding, RESOURCES, Request, ResumeOptions, ResumePlan, plan, trim,
+};
 use api_machinery::Document;
+use fleet_model::resume::{HeldObject, ResumeCluster, ResumeReport};
+use jiff::Timestamp;
 use reqwest::Method;
 use serde_json::json;
 
 use crate::api::{KubernetesClient, encode_segment, group_path};
 use crate::read::list_latest;
 
-/// A StatefulSet needs four rounds. The others are for conflicts, and for controllers that are busy with a large copy.
+/// A claim needs seven rounds. The others are for conflicts, and for controllers that are busy with a large copy.
 const MAX_ROUNDS: u32 = 60;
+/// The rounds end after this many in which the target has refused every request.
+const MAX_REFUSED_ROUNDS: u32 = 10;
 const ROUND_DELAY: Duration = Duration::from_secs(1);
 
-/// It differs from the manager of a transfer, which marks unfinished copies.
-const FIELD_MANAGER: &str = "roadstead-resume";
+/// The state after the last round.
+struct Outcome {
+    objects: Vec<Document>,
+    plan: ResumePlan,
+    /// The holds that the first round has found.
+    resumed: Vec<Finding>,
+    failures: Vec<String>,
+}
 
-/// Starts the workloads whose webhooks exist. Returns the target's objects of [`RESOURCES`] afterward.
+/// Shows what [`resume_copy`] would do.
+///
+/// # Errors
+/// Fails if the target cannot be read.
+pub async fn preview_resume(target: &KubernetesClient, request: &ResumeCluster) -> Result<ResumeReport> {
+    run(target, &options_of(request), 0).await.map(to_report)
+}
+
+/// Lifts the holds of a copy in `target`. It waits about a minute at most for the target's controllers.
+///
+/// # Errors
+/// Fails if the target cannot be read. The report has the writes that have failed.
+pub async fn resume_copy(target: &KubernetesClient, request: &ResumeCluster) -> Result<ResumeReport> {
+    run(target, &options_of(request), MAX_ROUNDS).await.map(to_report)
+}
+
+/// Starts the workloads whose webhooks exist. Returns the target's trimmed objects of [`RESOURCES`] afterward.
 ///
 /// # Errors
 /// Fails if the target cannot be read, keeps rejecting a request, or its controllers do not follow.
-pub(crate) async fn resume(target: &KubernetesClient) -> Result<Vec<Document>> {
-    let mut last_error = None;
-    for _ in 0..MAX_ROUNDS {
-        let mut objects = Vec::new();
-        for resource in RESOURCES {
-            let listed = list_latest(target, resource.api_version, resource.kind, resource.plural).await;
-            let listed = listed.with_context(|| format!("failed to list {}", resource.plural))?;
-            objects.extend(listed.into_iter().filter_map(Document::from_value));
+pub(crate) async fn lift_webhook_gates(target: &KubernetesClient) -> Result<Vec<Document>> {
+    let options = ResumeOptions { now: Timestamp::now(), ..ResumeOptions::default() };
+    let outcome = run(target, &options, MAX_ROUNDS).await?;
+    match outcome.failures.first() {
+        _ if outcome.plan.is_done() => Ok(outcome.objects),
+        Some(failure) => bail!("{failure}"),
+        None => bail!("the target's controllers have not replaced the gated pods"),
+    }
+}
+
+async fn run(target: &KubernetesClient, options: &ResumeOptions, max_rounds: u32) -> Result<Outcome> {
+    let objects = read(target).await?;
+    let first = plan(&objects, options);
+    let mut outcome = Outcome { objects, resumed: first.resumed.clone(), plan: first, failures: Vec::new() };
+
+    let mut refused_rounds = 0;
+    for _ in 0..max_rounds {
+        if outcome.plan.is_done() || refused_rounds == MAX_REFUSED_ROUNDS {
+            break;
         }
 
-        let plan = plan(&objects);
-        if plan.is_done() {
-            return Ok(objects);
-        }
-
-        last_error = None;
-        for request in &plan.requests {
+        outcome.failures.clear();
+        for request in &outcome.plan.requests {
             if let Err(error) = send(target, request).await {
-                let Request { resource, namespace, name, .. } = request;
-                last_error =
-                    Some(error.context(format!("failed to change {} {namespace}/{name}", resource.kind)));
+                outcome.failures.push(request.failure(&format!("{error:#}")));
             }
         }
+        if outcome.failures.len() == outcome.plan.requests.len() && !outcome.plan.is_waiting {
+            refused_rounds += 1;
+        }
+
         tokio::time::sleep(ROUND_DELAY).await;
+        outcome.objects = read(target).await?;
+        outcome.plan = plan(&outcome.objects, options);
     }
-    Err(last_error.unwrap_or_else(|| anyhow!("the target's controllers have not replaced the gated pods")))
+    Ok(outcome)
+}
+
+async fn read(target: &KubernetesClient) -> Result<Vec<Document>> {
+    let mut objects = Vec::new();
+    for resource in RESOURCES {
+        let listed =
+            list_latest(target, resource.api_version, resource.kind, resource.plural, resource.label).await;
+        let listed = listed.with_context(|| format!("failed to list {}", resource.plural))?;
+        objects.extend(listed.into_iter().filter_map(Document::from_value).map(trim));
+    }
+    Ok(objects)
 }
 
 async fn send(target: &KubernetesClient, request: &Request) -> Result<()> {
@@ -56,17 +106,35 @@ async fn send(target: &KubernetesClient, request: &Request) -> Result<()> {
         "" => String::new(),
         namespace => format!("/namespaces/{}", encode_segment(namespace)),
     };
-    let path =
-        format!("{}{scope}/{}/{}", group_path(resource.api_version), resource.plural, encode_segment(name));
+    let collection = format!("{}{scope}/{}", group_path(resource.api_version), resource.plural);
+    let object = format!("{collection}/{}", encode_segment(name));
+    let query = format!("?fieldManager={FIELD_MANAGER}");
 
-    let response = match action {
-        Action::Patch(patch) => {
-            target.send(Method::PATCH, &format!("{path}?fieldManager={FIELD_MANAGER}"), Some(patch)).await?
-        }
-        Action::Delete { uid } => {
-            let options = json!({"preconditions": {"uid": uid}, "propagationPolicy": "Background"});
-            target.send(Method::DELETE, &path, Some(&options)).await?
+    let (method, path, body) = match action {
+        Action::Create(body) => (Method::POST, format!("{collection}{query}"), body.clone().into_value()),
+        Action::Patch(patch) => (Method::PATCH, format!("{object}{query}"), patch.clone()),
+        Action::PatchStatus(patch) => (Method::PATCH, format!("{object}/status{query}"), patch.clone()),
+        Action::Delete { uid, orphans_dependents } => {
+            let policy = if *orphans_dependents { "Orphan" } else { "Background" };
+            (Method::DELETE, object, json!({"preconditions": {"uid": uid}, "propagationPolicy": policy}))
         }
     };
-    response.into_body().map(drop)
+
+    let response = target.send(method, &path, Some(&body)).await?;
+    if matches!(response.code, 404 | 409) { Ok(()) } else { response.into_body().map(drop) }
+}
+
+fn options_of(request: &ResumeCluster) -> ResumeOptions {
+    let ResumeCluster { namespace, share_volumes, replace_lost_volumes } = request.clone();
+    let consent = Consent { run_jobs: true, share_volumes, replace_lost_volumes, ..Consent::default() };
+    ResumeOptions { consent, namespace, now: Timestamp::now() }
+}
+
+fn to_report(outcome: Outcome) -> ResumeReport {
+    let to_object = |Finding { resource, namespace, name, reason, message }| {
+        HeldObject::new(resource, namespace, name, reason.as_str(), &message)
+    };
+    let is_complete = outcome.plan.is_done();
+    let [resumed, held] = [outcome.resumed, outcome.plan.held].map(|list| list.into_iter().map(to_object));
+    ResumeReport::new(resumed, held, is_complete, outcome.failures)
 }

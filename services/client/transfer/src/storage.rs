@@ -9,7 +9,9 @@
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use anyhow::{Context, Result};
-use api_copy::{IGNORE_DATA_SOURCE_ANNOTATION, is_declared, is_reserved};
+use api_copy::{
+    BINDING_ANNOTATIONS, IGNORE_DATA_SOURCE_ANNOTATION, TAKEN_OVER_ANNOTATION, is_declared, is_reserved,
+};
 use api_machinery::json::{list_at, str_at, text};
 use serde_json::{Value, json};
 
@@ -29,17 +31,6 @@ const FOLLOWS_DEFAULT_CLASS: &str = "roadstead.dev/follows-default-class";
 
 /// The annotation with which the source confirms that it has given up the volume with this ID.
 const HANDED_OVER: &str = "disk.roadstead.dev/handed-over";
-
-/// The annotations that a claim gets while it is provisioned and bound.
-const BINDING_ANNOTATIONS: [&str; 7] = [
-    "disk.roadstead.dev/replaces-local-path",
-    "pv.kubernetes.io/bind-completed",
-    "pv.kubernetes.io/bound-by-controller",
-    "volume.beta.kubernetes.io/storage-provisioner",
-    "volume.kubernetes.io/selected-node",
-    "volume.kubernetes.io/storage-provisioner",
-    "volume.kubernetes.io/storage-resizer",
-];
 
 /// The fields of a StorageClass that depend on its provisioner.
 const PROVISIONER_FIELDS: [&str; 6] = [
@@ -162,6 +153,7 @@ pub(crate) fn convert_volume(volume: &mut Value) {
 /// Converts a claim. `copied` has the keys of all objects that move.
 pub(crate) fn convert_claim(claim: &mut Value, copied: &HashSet<ObjectKey>) {
     remove(claim, "/metadata/annotations", &BINDING_ANNOTATIONS);
+    remove(claim, "/metadata/annotations", &[TAKEN_OVER_ANNOTATION]);
     if !copied.contains(&ObjectKey::new("", "PersistentVolume", "", str_at(claim, "spec.volumeName"))) {
         remove(claim, "/spec", &["volumeName"]);
     }

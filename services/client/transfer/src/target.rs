@@ -48,7 +48,7 @@ impl TargetFacts {
                         && (source_kinds.contains(&kind) || (is_built_in && affects_start))
                     {
                         // The user may be allowed to create what they cannot list. The writer then finds the objects.
-                        let listed = list_latest(target, &api_version, &kind.1, plural).await;
+                        let listed = list_latest(target, &api_version, &kind.1, plural, None).await;
                         for object in listed.unwrap_or_default() {
                             facts.existing.insert(ObjectKey::of(&object), object);
                         }

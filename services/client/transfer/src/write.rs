@@ -30,7 +30,7 @@ use crate::object::{
 };
 use crate::plan::{PlannedObject, Stage, TransferPlan, waiting_for};
 use crate::report::{TransferOutcome, TransferResult};
-use crate::resume::resume;
+use crate::resume::lift_webhook_gates;
 use crate::storage::release_patch;
 use crate::target::{find_problems, is_service_ready};
 use crate::webhooks::awaited_services;
@@ -293,7 +293,9 @@ impl Writer<'_> {
             }
         };
 
-        let managers = field_managers(desired, &current);
+        let original = list_at(desired, "metadata.managedFields");
+        let managers =
+            api_copy::field_managers(original, list_at(&current, "metadata.managedFields"), FIELD_MANAGER);
         let annotations = json!({UNFINISHED_ANNOTATION: null});
         let patch = json!({"metadata": {"uid": uid, "managedFields": managers, "annotations": annotations}});
         let response = self.write(Method::PATCH, path, &patch).await;
@@ -336,7 +338,7 @@ impl Writer<'_> {
             return;
         }
 
-        let objects = match resume(self.target).await {
+        let objects = match lift_webhook_gates(self.target).await {
             Ok(objects) => objects,
             Err(error) => {
                 let pods = json!({"kind": "Pod", "metadata": {"name": "*"}});
@@ -414,22 +416,6 @@ fn is_cause_of(object: &Value, problem: &str) -> bool {
     let is_named = |webhook: &Value| problem.contains(&format!("webhook {}", webhook["name"]));
     (built_in_kind(object) == "APIService" && problem.contains(&api_version))
         || admission_webhooks(&document(object)).iter().any(is_named)
-}
-
-/// Returns the `managedFields` of the original, and those that others have added to the `current` copy since.
-fn field_managers(original: &Value, current: &Value) -> Vec<Value> {
-    let identity = |entry: &Value| ["manager", "operation", "subresource"].map(|field| entry[field].clone());
-    let current = list_at(current, "metadata.managedFields");
-    let mut entries: Vec<Value> = list_at(original, "metadata.managedFields").to_vec();
-    for entry in current {
-        if !entries.iter().any(|known| identity(known) == identity(entry)) {
-            entries.push(entry.clone());
-        }
-    }
-
-    entries.retain(|entry| entry["manager"] != FIELD_MANAGER);
-    // An empty list would leave the field unchanged.
-    if entries.is_empty() { vec![json!({})] } else { entries }
 }
 
 /// Removes the addresses or ports of a Service that the target has refused with `message`. Returns true if it had any.

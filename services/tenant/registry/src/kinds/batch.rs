@@ -65,6 +65,7 @@ impl Strategy for JobStrategy {
     }
     fn prepare_for_update(&self, _write_ctx: &WriteContext<'_>, new: &mut Document, old: &Document) {
         pod_defaults::drop_disabled(new, Some(old), "spec.template.spec");
+        api_copy::drop_stale_suspension(new, old);
         default_labels_from_template(new);
     }
     fn validate(&self, new: &Document) -> ErrorList {
@@ -392,6 +393,7 @@ impl Strategy for CronJobStrategy {
     }
     fn prepare_for_update(&self, _write_ctx: &WriteContext<'_>, new: &mut Document, old: &Document) {
         pod_defaults::drop_disabled(new, Some(old), "spec.jobTemplate.spec.template.spec");
+        api_copy::drop_stale_suspension(new, old);
     }
     fn validate(&self, new: &Document) -> ErrorList {
         let mut errors = validate_cron_job_spec(new, None);

@@ -3,27 +3,16 @@
 //! The manifests of the past state must still apply afterward. So a claim records the immutable fields that it cannot keep,
 //! such as the name of its volume, and the API server also accepts their original values.
 
-use api_copy::{Hold, ORIGINAL_VOLUME_ANNOTATION, request_empty_volume};
+use api_copy::{Hold, request_empty_volume, unbind_claim};
 use api_machinery::{Document, Quantity};
 use serde_json::json;
 use store_mvcc::StoreKey;
 use uuid::Uuid;
 
 use super::ledger::LedgerIndex;
-use super::snapshots::SOURCE_ANNOTATIONS;
 use super::volumes::{BIND_COMPLETED, CLAIMS, VOLUME_ID, VOLUMES, binding_of, is_cloud};
 use super::{Review, copy_field, document_at, documents, str_at};
 use crate::entries_of;
-
-/// The annotations that a claim gets while it is provisioned and bound.
-const BINDING_ANNOTATIONS: [&str; 6] = [
-    BIND_COMPLETED,
-    "pv.kubernetes.io/bound-by-controller",
-    "volume.kubernetes.io/selected-node",
-    "volume.kubernetes.io/storage-provisioner",
-    "volume.beta.kubernetes.io/storage-provisioner",
-    "volume.kubernetes.io/storage-resizer",
-];
 
 const VOLUME_NAME: &str = "spec.volumeName";
 const CAPACITY: &str = "spec.capacity.storage";
@@ -37,16 +26,7 @@ impl Review<'_> {
         let Some(mut claim) = document_at(&self.desired, key) else { return };
         claim.set("metadata.uid", Uuid::new_v4().to_string());
         claim.set("status", json!({"phase": "Pending"}));
-        Hold::LostVolume.unmark(&mut claim);
-
-        let volume = claim.remove(VOLUME_NAME);
-        let annotations = claim.object_mut("metadata.annotations");
-        annotations.retain(|name, _| {
-            !BINDING_ANNOTATIONS.iter().chain(&SOURCE_ANNOTATIONS).any(|known| known == name)
-        });
-        if let Some(volume) = volume {
-            annotations.entry(ORIGINAL_VOLUME_ANNOTATION).or_insert(volume);
-        }
+        unbind_claim(&mut claim);
         self.write(key, &claim);
     }
 

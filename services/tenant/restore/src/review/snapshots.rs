@@ -7,6 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
+use api_copy::snapshot_source::{COPY_OF, FROM_SNAPSHOT, NONCE, PREVIOUS_FS_TYPE, PREVIOUS_POLICY};
 use api_machinery::Document;
 use api_machinery::json::text;
 use serde_json::Value;
@@ -21,15 +22,6 @@ use super::volumes::{
 use super::{Review, document_at, documents, str_at};
 use crate::warnings::{WarningReason, WarningSet};
 use crate::{RestorePlan, entries_of, rules};
-
-/// The annotations that `cloud-controllers` reads.
-const FROM_SNAPSHOT: &str = "disk.roadstead.dev/from-snapshot";
-const COPY_OF: &str = "disk.roadstead.dev/copy-of";
-const PREVIOUS_FS_TYPE: &str = "disk.roadstead.dev/fs-type";
-const PREVIOUS_POLICY: &str = "disk.roadstead.dev/reclaim-policy";
-const NONCE: &str = "disk.roadstead.dev/restore-nonce";
-pub(super) const SOURCE_ANNOTATIONS: [&str; 5] =
-    [FROM_SNAPSHOT, COPY_OF, PREVIOUS_FS_TYPE, PREVIOUS_POLICY, NONCE];
 
 /// Gives the volumes of a fork's `plan` their snapshots for the `past` state, from those that the `source` still has, or
 /// sets the plan's refusal. `deleted_volumes` is the result of a [`DeletedVolumeSearch`](crate::DeletedVolumeSearch).
