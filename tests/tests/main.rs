@@ -46,6 +46,7 @@ mod production;
 mod recovery;
 mod replicas;
 mod rest_api;
+mod resume;
 mod shards;
 mod simulated;
 mod sso;

@@ -75,6 +75,8 @@ const NOT_FIELDS: &[&str] = &[
     "cluster cpuManagerPolicy kubernetesVersion serviceAccountAnnotations",
     // Fields of the CSI snapshotter's custom resources.
     "spec.deletionPolicy status.boundVolumeSnapshotContentName status.readyToUse status.snapshotHandle",
+    // A field of the managed resources of Crossplane.
+    "spec.forProvider",
     // Fields of the ledger of cloud resources.
     "created.id deleting claim createdAt isBlock isReady origin phase.created.id provider volumeId",
     "resource.snapshot resource.snapshot.origin.reason resource.volume.sizeBytes resource.volume.zone",

@@ -164,7 +164,8 @@ impl WarningReason {
             }
             Self::VolumeNotShared => {
                 "The storage of these claims is not copied. They stay unbound, so their pods do not start. A fork that \
-                 shares volumes uses the source's storage, and can change its data."
+                 shares volumes uses the source's storage, and can change its data. Later, `roadstead cluster resume \
+                 --share-volumes` binds them."
             }
             Self::VolumeShared => {
                 "These claims refer to the same storage as in the source. The fork's pods can change the source's data."
@@ -310,7 +311,10 @@ impl WarningSet {
     pub(crate) fn into_warnings(self, replaces_lost_volumes: bool) -> Vec<PlanWarning> {
         let outcome = match replaces_lost_volumes {
             true => "They get new, empty volumes.",
-            false => "Their pods cannot start, unless you agree to new, empty volumes.",
+            false => {
+                "Their pods cannot start, unless you agree to new, empty volumes. Later, `roadstead cluster resume \
+                 --replace-lost-volumes` gives them such volumes."
+            }
         };
         let to_warning = |(reason, (count, objects)): (WarningReason, (u64, Vec<String>))| {
             let message = match reason.is_lost_volume() {

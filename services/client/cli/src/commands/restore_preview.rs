@@ -122,8 +122,8 @@ fn show(change: Change, preview: PreviewResult, is_confirmed: bool) -> Result<Op
 pub(super) fn report_lost_volumes(count: u64) {
     if count > 0 {
         print_stderr(&format!(
-            "{} of the restored or forked cluster may have no volume. Delete and recreate such a claim only if its pod \
-             does not start, because that destroys any data that it still has.",
+            "{} of the restored or forked cluster may have no volume. `roadstead cluster resume \
+             --replace-lost-volumes` gives empty volumes to such claims, and deletes no storage.",
             counted(count, "claim")
         ));
     }
