@@ -22,6 +22,7 @@
 
 pub mod blocked;
 mod claims;
+mod custom_work;
 mod kind;
 mod locks;
 mod marks;
@@ -39,6 +40,7 @@ pub use claims::{
     BINDING_ANNOTATIONS, IGNORE_DATA_SOURCE_ANNOTATION, ORIGINAL_VOLUME_ANNOTATION, TAKEN_OVER_ANNOTATION,
     original_fields, request_empty_volume, snapshot_source, unbind_claim,
 };
+pub use custom_work::{CUSTOM_WORK, CustomWork};
 pub use kind::{Consent, CopyKind, CopyRules};
 pub use locks::{LEADER_ANNOTATION, ReleasedLock, declared_lease, is_temporary_hook, release_lock};
 pub use marks::{

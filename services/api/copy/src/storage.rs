@@ -15,6 +15,7 @@ pub const RETAINED_ANNOTATION: &str = "roadstead.dev/retained-by-copy";
 
 const CLAIM_UID: &str = "spec.claimRef.uid";
 const DELETION_POLICY: &str = "spec.deletionPolicy";
+const MANAGEMENT_POLICIES: &str = "spec.managementPolicies";
 
 /// The UID in the `claimRef` of a reserved volume in a fork. No claim has it.
 const RESERVED_IN_STORE: &str = "00000000-0000-0000-0000-000000000000";
@@ -46,6 +47,13 @@ pub fn protect_source(object: &mut Document) -> bool {
     } else if has_policy && object.get("spec.forProvider").is_some() {
         // A managed resource of Crossplane. Its providers have groups of their own.
         object.set(DELETION_POLICY, "Orphan");
+    } else if object.get(MANAGEMENT_POLICIES).is_some() && object.get("spec.forProvider").is_some() {
+        // The namespaced resources of Crossplane 2 have only this list.
+        let policies = object.get_array(MANAGEMENT_POLICIES);
+        let is_allowed = |action: &&str| policies.iter().any(|policy| policy == action || policy == "*");
+        let kept: Vec<&str> =
+            ["Observe", "Create", "Update", "LateInitialize"].into_iter().filter(is_allowed).collect();
+        object.set(MANAGEMENT_POLICIES, kept);
     } else if let Some((_, key, value)) = annotation {
         set_key(object, ANNOTATIONS, key, value);
     } else {

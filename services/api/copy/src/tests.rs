@@ -35,6 +35,10 @@ fn every_kind_of_copy_suspends_unfinished_work() {
         (object("v1", "Pod", pod("Never", "Failed")), [false; 5]),
         (object("v1", "Pod", pod("Always", "Running")), [false; 5]),
         (object("example.com/v1", "Job", json!({})), [false; 5]),
+        (object("argoproj.io/v1alpha1", "Workflow", json!({"status": {"phase": "Running"}})), [true; 5]),
+        (object("argoproj.io/v1alpha1", "Workflow", json!({"status": {"phase": "Error"}})), [false; 5]),
+        (object("kubeflow.org/v1", "PyTorchJob", json!({})), [true; 5]),
+        (object("velero.io/v1", "Schedule", json!({})), [true, false, false, true, true]),
     ] {
         let is_suspended = |kind: CopyKind| {
             let mut copy = work.clone();
@@ -81,6 +85,13 @@ fn deleting_a_copy_leaves_the_storage_of_its_source() {
             json!({}),
             "/metadata/annotations/services.k8s.aws~1deletion-policy",
             "retain",
+        ),
+        (
+            "s3.aws.m.upbound.io/v1beta1",
+            "Bucket",
+            json!({"spec": {"managementPolicies": ["Delete", "Observe"], "forProvider": {}}}),
+            "/spec/managementPolicies/0",
+            "Observe",
         ),
         ("example.com/v1", "Widget", deletes, POLICY, "Delete"),
     ] {

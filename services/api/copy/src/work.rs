@@ -1,11 +1,12 @@
-//! Suspends the work that must not be done twice: Jobs, pods that run to completion, and CronJobs.
+//! Suspends the work that must not be done twice: Jobs, pods that run to completion, CronJobs, and [`CustomWork`].
 //!
-//! Not here: custom resources that start work, such as workflows. Only their operators know how to suspend them.
+//! Not here: other custom resources that start work. Only their operators know how to suspend them.
 
 use api_machinery::Document;
 use api_machinery::json::text;
 use serde_json::Value;
 
+use crate::custom_work::{CustomWork, suspend_switch};
 use crate::kind::CopyRules;
 use crate::marks::{SUSPENDED_LABEL, add_gate};
 use crate::object::{LABELS, built_in_kind, remove_key, set_key};
@@ -27,13 +28,17 @@ pub fn has_finished(object: &Document) -> bool {
     }
 }
 
-/// Returns true unless the workload has `spec.suspend` or is being deleted.
+/// Returns true unless the workload is suspended or is being deleted.
 pub fn is_active(workload: &Document) -> bool {
-    workload.get("spec.suspend") != Some(&Value::Bool(true)) && !workload.is_deleting()
+    workload.get(suspend_switch(workload)) != Some(&Value::Bool(true)) && !workload.is_deleting()
 }
 
-/// Returns true for a Job, or a pod that is not restarted once it has succeeded, that has not finished.
+/// Returns true for a Job or its like, or a pod that is not restarted once it has succeeded, that has not finished.
 pub fn is_unfinished_work(object: &Document) -> bool {
+    if let Some(work) = CustomWork::of(object) {
+        return !work.is_schedule && !work.has_finished(object);
+    }
+
     let is_one_off = match built_in_kind(object) {
         "Job" => true,
         "Pod" => matches!(object.get_str("spec.restartPolicy"), Some("Never" | "OnFailure")),
@@ -42,21 +47,21 @@ pub fn is_unfinished_work(object: &Document) -> bool {
     is_one_off && !has_finished(object)
 }
 
-/// Keeps a Job or a pod that has finished from running again when it is created through an API, which ignores its status.
+/// Keeps work that has finished from running again when it is created through an API, which ignores its status.
 /// It gets no label, so that resuming the copy does not start it.
 pub fn suspend_finished_work(object: &mut Document) {
-    if !has_finished(object) {
+    if !has_finished(object) && !CustomWork::of(object).is_some_and(|work| work.has_finished(object)) {
         return;
     }
 
     remove_key(object, LABELS, SUSPENDED_LABEL);
-    if object.kind() == "Job" {
-        object.set("spec.suspend", true);
-    } else {
+    if object.kind() == "Pod" {
         let phase = object.remove("status.phase").unwrap_or_default();
         object.clear_status();
         object.set("status.phase", phase);
         add_gate(object, "spec", SUSPENDED_LABEL);
+    } else {
+        object.set(suspend_switch(object), true);
     }
 }
 
@@ -68,8 +73,12 @@ pub fn suspend_work(object: &mut Document, rules: CopyRules) -> bool {
         return false;
     }
 
+    let is_schedule =
+        built_in_kind(object) == "CronJob" || CustomWork::of(object).is_some_and(|work| work.is_schedule);
+    let switch = suspend_switch(object);
     match built_in_kind(object) {
-        "CronJob" if rules.suspends_cron_jobs => object.set("spec.suspend", true),
+        _ if is_schedule && rules.suspends_cron_jobs => object.set(switch, true),
+        "" if is_unfinished_work(object) => object.set(switch, true),
         "Job" if is_unfinished_work(object) => {
             object.set("spec.suspend", true);
             // Its `activeDeadlineSeconds` count from when it is resumed.

@@ -11,13 +11,14 @@ use std::collections::BTreeMap;
 use api_copy::blocked::{BlockReason, Cause};
 use api_copy::resume::resume_work;
 use api_copy::{
-    Consent, CopyRules, EMPTY_VOLUME_GATE, HELD_LABEL, Hold, SHARED_VOLUME_GATE, WORKLOAD_GATES,
+    Consent, CopyRules, CustomWork, EMPTY_VOLUME_GATE, HELD_LABEL, Hold, SHARED_VOLUME_GATE, WORKLOAD_GATES,
     await_webhooks, gate_workload, has_finished, hold_claim, reserve_volume, share_volume, suspend_work,
     ungate_workload,
 };
 use api_machinery::json::{items, list_at, str_at};
 use serde_json::Value;
 
+use crate::blocked::WILL_NOT_START;
 use crate::object::{ObjectKey, built_in_kind, edit, label, name_of, namespace_of, pod_spec, remove};
 use crate::plan::PlannedObject;
 use crate::storage::{is_cloud_disk, is_handed_over, is_shared_inline_volume};
@@ -54,7 +55,27 @@ pub(crate) fn hold_back(
         hold_claim_on(planned, access, rules, consent);
     }
 
+    for planned in objects.iter_mut().filter(|planned| built_in_kind(&planned.object).is_empty()) {
+        hold_custom_work(planned, rules, consent);
+    }
+
     hold_workloads(objects, target, rules, consent);
+}
+
+fn hold_custom_work(planned: &mut PlannedObject, rules: CopyRules, consent: Consent) {
+    let is_suspended = edit(&mut planned.object, |work| {
+        if CustomWork::of(work).is_none() {
+            return false;
+        }
+        resume_work(work);
+        !consent.run_jobs && suspend_work(work, rules)
+    });
+
+    if is_suspended {
+        planned.result.add_detail(&format!(
+            "{WILL_NOT_START}, so that its work is not done twice; see --run-jobs, and later `roadstead cluster resume`"
+        ));
+    }
 }
 
 fn hold_volume(planned: &mut PlannedObject, rules: CopyRules, consent: Consent) -> VolumeAccess {

@@ -306,3 +306,34 @@ fn a_seeded_claim_gets_a_volume_and_can_be_applied_again() {
         assert_eq!(actual.join(" "), expected, "{provisioner}");
     }
 }
+
+#[test]
+fn a_workflow_is_held_like_a_job() {
+    let workflow = |name: &str, phase: &str| {
+        object("argoproj.io/v1alpha1", "Workflow", name, json!({"status": {"phase": phase}}))
+    };
+    let (file, _) =
+        export(vec![workflow("shop/done", "Succeeded"), workflow("shop/etl", "Running")], 1, false);
+
+    for (consent, expected) in [
+        (Consent::default(), vec!["done: suspended", "etl: suspended resumable"]),
+        (ALL_CONSENT, vec!["done: suspended"]),
+    ] {
+        let plan = plan_for(list_at(&file, "items"), &[], &PlanOptions { consent, ..PlanOptions::default() })
+            .unwrap();
+        assert_eq!(holds(plan.objects.iter().map(|planned| &planned.object)), expected);
+        assert_eq!(result_of(&plan, "etl").detail.contains("--run-jobs"), !consent.run_jobs);
+    }
+}
+
+#[test]
+fn a_claim_remembers_the_volume_that_its_manifest_names() {
+    for (annotations, expected) in
+        [(json!({}), "static"), (json!({"pv.kubernetes.io/bound-by-controller": "yes"}), "")]
+    {
+        let fields = json!({"metadata": {"annotations": annotations}, "spec": {"volumeName": "static"}});
+        let source = [core("PersistentVolumeClaim", "shop/data", fields)];
+        let plan = plan_for(&source, &[], &PlanOptions::default()).unwrap();
+        assert_eq!(annotation(copy_of(&plan, "data"), api_copy::ORIGINAL_VOLUME_ANNOTATION), expected);
+    }
+}

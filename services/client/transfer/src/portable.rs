@@ -35,6 +35,7 @@ pub(crate) fn make_portable(object: &mut Value, copied: &HashSet<ObjectKey>) -> 
     let kind = built_in_kind(object).to_owned();
     if kind.is_empty() {
         restart_generations(object);
+        edit(object, suspend_finished_work);
     } else if edit(object, |object| has_finished(object)) {
         edit(object, suspend_finished_work);
         notes.push("has finished, and does not run again".to_owned());

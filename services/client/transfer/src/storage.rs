@@ -10,7 +10,8 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use anyhow::{Context, Result};
 use api_copy::{
-    BINDING_ANNOTATIONS, IGNORE_DATA_SOURCE_ANNOTATION, TAKEN_OVER_ANNOTATION, is_declared, is_reserved,
+    BINDING_ANNOTATIONS, IGNORE_DATA_SOURCE_ANNOTATION, ORIGINAL_VOLUME_ANNOTATION, TAKEN_OVER_ANNOTATION,
+    is_declared, is_reserved,
 };
 use api_machinery::json::{list_at, str_at, text};
 use serde_json::{Value, json};
@@ -152,11 +153,20 @@ pub(crate) fn convert_volume(volume: &mut Value) {
 
 /// Converts a claim. `copied` has the keys of all objects that move.
 pub(crate) fn convert_claim(claim: &mut Value, copied: &HashSet<ObjectKey>) {
+    let volume = str_at(claim, "spec.volumeName").to_owned();
+    if !copied.contains(&ObjectKey::new("", "PersistentVolume", "", &volume)) {
+        remove(claim, "/spec", &["volumeName"]);
+
+        // Applying a manifest that names the volume would bind the source's storage, or fail once the claim has another.
+        let is_named =
+            !volume.is_empty() && annotation(claim, "pv.kubernetes.io/bound-by-controller").is_empty();
+        if is_named && annotation(claim, ORIGINAL_VOLUME_ANNOTATION).is_empty() {
+            annotate(claim, ORIGINAL_VOLUME_ANNOTATION, volume);
+        }
+    }
+
     remove(claim, "/metadata/annotations", &BINDING_ANNOTATIONS);
     remove(claim, "/metadata/annotations", &[TAKEN_OVER_ANNOTATION]);
-    if !copied.contains(&ObjectKey::new("", "PersistentVolume", "", str_at(claim, "spec.volumeName"))) {
-        remove(claim, "/spec", &["volumeName"]);
-    }
 }
 
 fn is_default(class: &Value) -> bool {

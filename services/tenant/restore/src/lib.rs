@@ -305,7 +305,9 @@ fn parse_document(entry: &StoredEntry) -> Option<Document> {
     let object = parse_object(entry)?;
     let mut document = object.to_document().ok()?;
     document.set("apiVersion", &*object.header.api_version);
-    if let Some(kind) = built_in_kind(&entry.key.collection) {
+    if let Some(kind) =
+        built_in_kind(&entry.key.collection).or_else(|| custom_work_kind(&entry.key.collection))
+    {
         document.set("kind", kind);
     }
     Some(document)
@@ -317,6 +319,13 @@ fn built_in_kind(collection: &str) -> Option<&'static str> {
         kinds().resources().iter().map(|info| (&*info.collection, &*info.gvk.kind)).collect()
     });
     KINDS.get(collection).copied()
+}
+
+/// Returns the kind of a custom resource whose objects a copy suspends.
+fn custom_work_kind(collection: &str) -> Option<&'static str> {
+    let (group, plural) = collection.split_once('/')?;
+    let work = api_copy::CUSTOM_WORK.iter().find(|work| work.plural == plural && work.group() == group)?;
+    Some(work.kind)
 }
 
 fn entry_from(key: &StoreKey, object: &Document) -> Arc<StoredEntry> {

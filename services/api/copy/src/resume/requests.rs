@@ -5,6 +5,7 @@ use serde_json::{Map, Value, json};
 
 use super::ResumePlan;
 use super::storage::REPLACES_LABEL;
+use crate::custom_work::{CUSTOM_WORK, CustomWork};
 use crate::marks::{HELD_LABEL, SUSPENDED_LABEL, gates_path};
 use crate::object::built_in_kind;
 
@@ -26,8 +27,13 @@ impl Resource {
         Resource { api_version, kind, plural, label: None }
     }
 
+    const fn custom(work: CustomWork) -> Resource {
+        Resource { label: Some(SUSPENDED_LABEL), ..Resource::new(work.api_version, work.kind, work.plural) }
+    }
+
     pub(super) fn of(object: &Document) -> Option<Resource> {
-        RESOURCES.iter().copied().find(|resource| resource.kind == built_in_kind(object))
+        let built_in = BUILT_IN.iter().copied().find(|resource| resource.kind == built_in_kind(object));
+        built_in.or(CustomWork::of(object).map(Resource::custom))
     }
 
     pub fn gvr(&self) -> Gvr {
@@ -38,8 +44,21 @@ impl Resource {
 
 const ADMISSION: &str = "admissionregistration.k8s.io/v1";
 
-/// The resources to list for [`plan`](super::plan), in this order. An older cluster does not serve all of them.
-pub const RESOURCES: &[Resource] = &[
+/// The resources to list for [`plan`](super::plan), in this order. A cluster does not serve all of them.
+pub const RESOURCES: &[Resource] = &{
+    let mut all = [BUILT_IN[0]; BUILT_IN.len() + CUSTOM_WORK.len()];
+    let mut index = 0;
+    while index < all.len() {
+        all[index] = match index.checked_sub(BUILT_IN.len()) {
+            None => BUILT_IN[index],
+            Some(position) => Resource::custom(CUSTOM_WORK[position]),
+        };
+        index += 1;
+    }
+    all
+};
+
+const BUILT_IN: &[Resource] = &[
     Resource::new(ADMISSION, "MutatingAdmissionPolicyBinding", "mutatingadmissionpolicybindings"),
     Resource::new(ADMISSION, "MutatingWebhookConfiguration", "mutatingwebhookconfigurations"),
     Resource::new(ADMISSION, "ValidatingAdmissionPolicyBinding", "validatingadmissionpolicybindings"),

@@ -402,3 +402,16 @@ fn an_imported_claim_is_released_in_place_and_keeps_a_volume_that_its_user_has_f
         assert_eq!(after[1..], [bound_volume()]);
     }
 }
+
+#[test]
+fn suspended_custom_work_is_listed_and_resumed() {
+    for work in crate::CUSTOM_WORK {
+        let body = json!({"apiVersion": work.api_version, "kind": work.kind, "metadata": {"name": "x"}});
+        let mut object = Document::from_value(body).unwrap();
+        assert!(suspend_work(&mut object, CopyKind::Fork.rules()) && !is_active(&object), "{object:?}");
+        assert!(RESOURCES.iter().any(|resource| resource.plural == work.plural), "{work:?}");
+
+        let resumed = states(vec![object], "").pop().unwrap().remove(0);
+        assert!(is_active(&resumed) && resumed.label(SUSPENDED_LABEL).is_none(), "{resumed:?}");
+    }
+}

@@ -10,6 +10,7 @@ use jiff::Timestamp;
 use serde_json::json;
 
 use super::{HoldReason, ResumeOptions, ResumePlan};
+use crate::custom_work::{CustomWork, suspend_switch};
 use crate::marks::{
     AWAITS_WEBHOOK_GATE, EMPTY_VOLUME_GATE, Hold, SHARED_VOLUME_GATE, SUSPENDED_LABEL, WORKLOAD_GATES,
     awaited_webhooks, has_gate, remove_gate, ungate_workload, webhook_id,
@@ -139,7 +140,7 @@ impl ResumePlan {
 /// Work that its owner or the source has suspended has no label. Work that has finished can still have one.
 fn is_held(object: &Document) -> bool {
     let is_marked = object.label(SUSPENDED_LABEL).is_some() || Hold::of(object) == Some(Hold::Gated);
-    let is_workload = pod_spec_path(built_in_kind(object)).is_some();
+    let is_workload = pod_spec_path(built_in_kind(object)).is_some() || CustomWork::of(object).is_some();
     is_marked && is_workload && !object.is_deleting() && !has_finished(object)
 }
 
@@ -164,7 +165,8 @@ pub fn resume_work(object: &mut Document) {
     }
 
     remove_gate(object, SUSPENDED_LABEL);
-    if matches!(built_in_kind(object), "CronJob" | "Job") && Hold::of(object) != Some(Hold::Gated) {
-        object.set("spec.suspend", false);
+    let has_switch = matches!(built_in_kind(object), "CronJob" | "Job") || CustomWork::of(object).is_some();
+    if has_switch && Hold::of(object) != Some(Hold::Gated) {
+        object.set(suspend_switch(object), false);
     }
 }

@@ -136,6 +136,13 @@ fn workloads_are_suspended_or_reported_unless_that_is_lifted() {
         ("jobs a/x", finished, "", ""),
         ("cronjobs a/x", json!({}), "JobSuspended", "SecondCopy"),
         ("cronjobs a/x", json!({"spec": {"suspend": true}}), "", ""),
+        ("postgresql.cnpg.io/scheduledbackups a/x", json!({}), "JobSuspended", ""),
+        (
+            "argoproj.io/workflows a/x",
+            json!({"apiVersion": "argoproj.io/v1alpha1"}),
+            "JobSuspended",
+            "RunsAgain",
+        ),
         ("pods a/x", pod("Never", "Running"), "JobSuspended", "RunsAgain"),
         ("pods a/x", pod("Never", "Succeeded"), "", ""),
         ("pods a/x", pod("Always", "Running"), "OutboundBlocked", "SecondCopy"),

@@ -2,7 +2,7 @@
 //!
 //! The status of a Job or a CronJob records what has happened outside the cluster, so it does not go back in time.
 
-use api_copy::{SUSPENDED_LABEL, has_finished, is_active, is_unfinished_work, suspend_work};
+use api_copy::{CUSTOM_WORK, SUSPENDED_LABEL, is_active, is_unfinished_work, suspend_work};
 use api_machinery::{CronSchedule, Document};
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
@@ -16,7 +16,18 @@ const LAST_SCHEDULE_TIME: &str = "status.lastScheduleTime";
 impl Review<'_> {
     pub(super) fn check_work(&mut self) {
         self.check_cron_jobs();
-        self.check_jobs();
+        self.check_jobs("jobs");
+
+        for work in CUSTOM_WORK {
+            let collection = format!("{}/{}", work.group(), work.plural);
+            if work.is_schedule {
+                for (key, mut schedule) in documents(&self.written(&collection)) {
+                    self.suspend_schedule(key, &mut schedule);
+                }
+            } else {
+                self.check_jobs(&collection);
+            }
+        }
 
         // The only pods that a plan writes are those without a controller.
         for (key, pod) in documents(&self.written("pods")) {
@@ -26,23 +37,23 @@ impl Review<'_> {
         }
     }
 
-    fn check_jobs(&mut self) {
-        for (key, mut job) in documents(&self.written("jobs")) {
-            if has_finished(&job) {
+    fn check_jobs(&mut self, collection: &str) {
+        for (key, mut job) in documents(&self.written(collection)) {
+            if !is_unfinished_work(&job) {
                 continue;
             }
 
             if let Some(current) = document_at(self.current, key).filter(|current| current.uid() == job.uid())
             {
                 // Suspending a Job would stop its pods.
-                if is_active(&current) && !has_finished(&current) {
+                if is_active(&current) && is_unfinished_work(&current) {
                     self.keep_current(key);
                     continue;
                 }
 
                 job.keep_status_of(&current);
                 self.write(key, &job);
-                if has_finished(&job) {
+                if !is_unfinished_work(&job) {
                     self.warnings.add(WarningReason::JobStaysFinished, key);
                     continue;
                 }
@@ -69,6 +80,13 @@ impl Review<'_> {
         self.write(key, &work);
     }
 
+    fn suspend_schedule(&mut self, key: &StoreKey, schedule: &mut Document) {
+        if !self.options.run_jobs && suspend_work(schedule, self.rules()) {
+            self.write(key, schedule);
+            self.warnings.add(WarningReason::JobSuspended, key);
+        }
+    }
+
     fn check_cron_jobs(&mut self) {
         for (key, mut cron) in documents(&self.written("cronjobs")) {
             // One that was created again under this name has done the same work. RFC 3339 times sort as text.
@@ -78,10 +96,7 @@ impl Review<'_> {
                 self.write(key, &cron);
             }
 
-            if !self.options.run_jobs && suspend_work(&mut cron, self.rules()) {
-                self.write(key, &cron);
-                self.warnings.add(WarningReason::JobSuspended, key);
-            }
+            self.suspend_schedule(key, &mut cron);
 
             let Some(due) = missed_time(&cron, self.now).filter(|_| is_active(&cron)) else { continue };
             let job = StoreKey::new("jobs", format!("{}-{}", key.name, due.as_second() / 60));
