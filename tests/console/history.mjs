@@ -247,6 +247,10 @@ await runArea(({ page, url, kubectl, apply, open, sidebar, expectResponse, inNar
         await listItem(page, "Objects that are resumed", "jobs batch/migrate").waitFor();
         await listItem(page, "Objects that stay held back", "persistentvolumeclaims batch/data").waitFor();
         await checkPage("resume");
+        await checkbox(page, "Run Jobs").click();
+        await listItem(page, "Objects that stay held back", "jobs batch/migrate").waitFor();
+        await checkbox(page, "Run Jobs").click();
+        await listItem(page, "Objects that are resumed", "jobs batch/migrate").waitFor();
         await submitDialog(page, "Resume");
         assert(!JSON.parse(inBatch("get", "job", "migrate", "-o", "json")).spec.suspend);
         assert.equal(volume(), "gone");

@@ -93,17 +93,21 @@ fn one_command_lifts_the_holds_of_a_fork() -> Result<()> {
     ensure!(fleet.cli("cluster resume copy").is_err(), "a script needs --yes");
     ensure!(fork.ok(SUSPENDED)? == "true true true");
 
-    resume(&fleet, "copy --yes", ["mail bill", "share data"])?;
+    resume(&fleet, "copy --yes --share-volumes", ["share", "data mail bill"])?;
+    ensure!(fork.ok(SUSPENDED)? == "true true true");
+    fork.wait_for_output("get pvc uploads", "Bound", TIMEOUT)?;
+
+    resume(&fleet, "copy --dry-run --run-jobs --replace-lost-volumes", ["data mail bill", ""])?;
+    resume(&fleet, "copy --yes", ["mail bill", "data"])?;
     ensure!(fork.ok(SUSPENDED)? == "false false true");
     ensure!(!fork.ok("get cronjob mail -o jsonpath={.status.lastScheduleTime}")?.is_empty());
     ensure!(fork.ok(CLAIM_UID)? == old_uid);
 
-    resume(&fleet, "copy --yes --share-volumes --replace-lost-volumes", ["share data", ""])?;
-    fork.wait_for_output("get pvc uploads", "Bound", TIMEOUT)?;
+    resume(&fleet, "copy --yes --replace-lost-volumes", ["data", ""])?;
     ensure!(fork.ok(CLAIM_UID)? != old_uid);
     ensure!(fork.ok("get pv disk -o jsonpath={.spec.persistentVolumeReclaimPolicy}")? == "Retain");
     ensure!(fork.ok("get configmaps -l roadstead.dev/replaces-claim -o name")?.is_empty());
-    resume(&fleet, "copy --share-volumes --replace-lost-volumes", ["", ""])?;
+    resume(&fleet, "copy --run-jobs --share-volumes --replace-lost-volumes", ["", ""])?;
 
     // The manifest's manager owns the new claim's fields, so it can change them.
     apply(&fork, &CLAIM.replace("first", "second"))?;

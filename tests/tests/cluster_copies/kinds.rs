@@ -22,7 +22,7 @@ struct Case {
     copy: fn(&TestFleet, &Application, &str) -> Result<()>,
     /// The state after the copy, which deploying again does not change.
     copied: State<'static>,
-    /// The state after `cluster resume` without flags. With both flags, everything runs.
+    /// The state after `cluster resume` without flags. After a second one with the flags for volumes, everything runs.
     resumed: State<'static>,
     has_data: bool,
     /// True if `cluster resume` gets a kubeconfig instead of the cluster's name.

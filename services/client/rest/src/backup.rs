@@ -117,8 +117,9 @@ impl ManagerClient {
         cluster: impl Into<ClusterRef>,
         request: &ResumeCluster,
     ) -> Result<ResumeReport> {
-        let ResumeCluster { namespace, share_volumes, replace_lost_volumes } = request;
+        let ResumeCluster { namespace, run_jobs, share_volumes, replace_lost_volumes } = request;
         let mut query = format!("share_volumes={share_volumes}&replace_lost_volumes={replace_lost_volumes}");
+        query.extend(run_jobs.map(|run_jobs| format!("&run_jobs={run_jobs}")));
         query.extend(namespace.iter().map(|namespace| format!("&namespace={}", encode_segment(namespace))));
         self.get(&format!("{}/resume-preview?{query}", cluster_path(org, cluster))).await
     }

@@ -125,8 +125,9 @@ async fn send(target: &KubernetesClient, request: &Request) -> Result<()> {
 }
 
 fn options_of(request: &ResumeCluster) -> ResumeOptions {
-    let ResumeCluster { namespace, share_volumes, replace_lost_volumes } = request.clone();
-    let consent = Consent { run_jobs: true, share_volumes, replace_lost_volumes, ..Consent::default() };
+    let run_jobs = request.runs_jobs();
+    let ResumeCluster { namespace, share_volumes, replace_lost_volumes, .. } = request.clone();
+    let consent = Consent { run_jobs, share_volumes, replace_lost_volumes, ..Consent::default() };
     ResumeOptions { consent, namespace, now: Timestamp::now() }
 }
 

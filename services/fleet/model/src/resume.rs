@@ -10,19 +10,30 @@ const MAX_LISTED_OBJECTS: usize = 1000;
 const MAX_FAILURES: usize = 20;
 const MAX_MESSAGE_BYTES: usize = 600;
 
-/// Request to resume the suspended Jobs, CronJobs and pods, and the workloads whose webhooks exist.
+/// Request to lift the holds that its fields select. The workloads whose webhooks exist are always resumed.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ResumeCluster {
     /// Resume only the objects in this namespace, and the volumes of its claims.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub namespace: Option<String>,
-    /// Also bind the claims on storage that another cluster uses, so that both clusters can change its data.
+    /// Resume the suspended Jobs, CronJobs and pods. Defaults to true, unless `share_volumes` or `replace_lost_volumes`
+    /// is true.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub run_jobs: Option<bool>,
+    /// Bind the claims on storage that another cluster uses, so that both clusters can change its data.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub share_volumes: bool,
-    /// Also give new, empty volumes to the claims whose data is gone or was not copied. No storage is deleted.
+    /// Give new, empty volumes to the claims whose data is gone or was not copied. No storage is deleted.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub replace_lost_volumes: bool,
+}
+
+impl ResumeCluster {
+    /// Returns `run_jobs`, or its default.
+    pub fn runs_jobs(&self) -> bool {
+        self.run_jobs.unwrap_or(!self.share_volumes && !self.replace_lost_volumes)
+    }
 }
 
 /// The objects that a request resumes, and those that stay held back.
@@ -68,8 +79,8 @@ pub struct HeldObject {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub namespace: Option<String>,
     pub name: String,
-    /// `Suspended`, `AwaitsWebhook`, `SharedVolume` or `LostVolume`. The last two need `share_volumes` and
-    /// `replace_lost_volumes`. Later versions may add reasons.
+    /// `Suspended`, `SharedVolume` or `LostVolume`, which `run_jobs`, `share_volumes` and `replace_lost_volumes` lift, or
+    /// `AwaitsWebhook`. Later versions may add reasons.
     pub reason: String,
     /// Says what happens to the object, or why it stays held back.
     pub message: String,
@@ -104,4 +115,26 @@ pub struct ResumeQuery {
 impl ClusterQuery for ResumeQuery {
     const NAME: &'static str = "resume";
     type Response = ResumeReport;
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_request_for_volumes_resumes_no_work_unless_it_says_so() {
+        for (body, expected) in [
+            (json!({}), true),
+            (json!({"namespace": "shop", "share_volumes": false}), true),
+            (json!({"run_jobs": false}), false),
+            (json!({"share_volumes": true}), false),
+            (json!({"replace_lost_volumes": true}), false),
+            (json!({"replace_lost_volumes": true, "run_jobs": true}), true),
+        ] {
+            let request: ResumeCluster = serde_json::from_value(body).unwrap();
+            assert_eq!(request.runs_jobs(), expected, "{request:?}");
+        }
+    }
 }

@@ -44,6 +44,10 @@ fn volume_name(claim: &Document) -> &str {
     claim.get_str("spec.volumeName").unwrap_or_default()
 }
 
+fn claim_uid(volume: &Document) -> &str {
+    volume.get_str("spec.claimRef.uid").unwrap_or_default()
+}
+
 impl ResumePlan {
     pub(super) fn share_volumes(&mut self, objects: &[Document], options: &ResumeOptions) {
         for volume in of_kind(objects, VOLUME).filter(|volume| !volume.is_deleting()) {
@@ -92,6 +96,7 @@ impl ResumePlan {
         let classes = index(objects, "StorageClass");
         let provisioner_of = |name: &str| Some(classes.get(&("", name))?.get_str("provisioner")?.to_owned());
         let users = pods_by_claim(objects);
+        let bound_volumes = volumes_by_claim(objects);
         let has_consent = options.consent.replace_lost_volumes;
         let mut busy_namespaces = HashSet::new();
 
@@ -115,7 +120,10 @@ impl ResumePlan {
                 request_empty_volume(&mut new, driver, provisioner_of);
 
                 self.report(claim, HoldReason::LostVolume, true, GETS_EMPTY_VOLUME);
-                self.delete_claim(claim, new, volume, record, pods);
+                let bound = bound_volumes.get(claim.uid()).map(Vec::as_slice).unwrap_or_default();
+                if !self.retain_volumes(volume, bound) {
+                    self.delete_claim(claim, new, record, pods);
+                }
                 busy_namespaces.insert(claim.namespace());
             }
         }
@@ -163,21 +171,29 @@ impl ResumePlan {
         }
     }
 
+    /// Retains the volumes that the deletion of a claim could release. Returns false if they are retained already.
+    ///
+    /// The loss can be only probable, and a provisioner deletes the storage of a released volume. The binder writes a
+    /// volume before its claim, so the claim need not name a volume that is `bound` to it, and a free one that it has
+    /// `named` can be bound at any time.
+    fn retain_volumes(&mut self, named: Option<&Document>, bound: &[&Document]) -> bool {
+        let free = named.filter(|volume| claim_uid(volume).is_empty());
+
+        let mut has_planned = false;
+        for volume in free.into_iter().chain(bound.iter().copied()) {
+            has_planned |= self.edit(volume, retain_volume);
+        }
+        has_planned
+    }
+
     /// Plans the next step toward the deletion of `claim`, whose place `new` takes.
     fn delete_claim(
         &mut self,
         claim: &Document,
         new: Document,
-        volume: Option<&Document>,
         record: Option<&Document>,
         pods: &[&Document],
     ) {
-        // The loss can be only probable, and a provisioner deletes the storage of a released volume.
-        let volume = volume.filter(|volume| volume.get_str("spec.claimRef.uid") == Some(claim.uid()));
-        if volume.is_some_and(|volume| self.edit(volume, retain_volume)) {
-            return;
-        }
-
         // The pods go after the claim, because their successors are not scheduled while it is being deleted.
         if claim.is_deleting() {
             pods.iter().filter(|pod| !pod.is_deleting()).for_each(|pod| self.delete(pod));
@@ -223,6 +239,15 @@ impl ResumePlan {
             remove_key(claim, LABELS, REPLACES_LABEL);
         });
     }
+}
+
+/// Returns the volumes by the UID of the claim to which they are bound.
+fn volumes_by_claim(objects: &[Document]) -> HashMap<&str, Vec<&Document>> {
+    let mut volumes: HashMap<&str, Vec<&Document>> = HashMap::new();
+    for volume in of_kind(objects, VOLUME) {
+        volumes.entry(claim_uid(volume)).or_default().push(volume);
+    }
+    volumes
 }
 
 /// Returns the pods that keep a claim from being deleted, by the claim's namespace and name.

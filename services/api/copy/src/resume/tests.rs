@@ -14,10 +14,10 @@ const NOW: &str = "2027-01-09T12:00:45Z";
 const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
 const POLICY: &str = "spec.persistentVolumeReclaimPolicy";
 
-/// Returns the options of `roadstead cluster resume` with `flags`.
+/// Returns the options of `roadstead cluster resume` with `flags`. Without a flag for volumes, it resumes work.
 fn command(flags: &str) -> ResumeOptions {
     let consent = Consent {
-        run_jobs: true,
+        run_jobs: flags.contains("--run-jobs") || !flags.contains("-volumes"),
         share_volumes: flags.contains("--share-volumes"),
         replace_lost_volumes: flags.contains("--replace-lost-volumes"),
         ..Consent::default()
@@ -229,6 +229,8 @@ fn only_the_holds_that_the_options_name_are_lifted() {
         ("a Job", suspended("Job"), "", (1, 0)),
         ("a CronJob", suspended("CronJob"), "", (1, 0)),
         ("a pod", suspended("Pod"), "-n shop", (1, 0)),
+        ("only volumes", suspended("Job"), "--share-volumes --replace-lost-volumes", (0, 1)),
+        ("also work", suspended("Job"), "--run-jobs --share-volumes", (1, 0)),
         ("another namespace", suspended("Job"), "-n blog", (0, 0)),
         ("suspended by its owner", by_owner, "", (0, 0)),
         ("a finished Job", with(suspended("Job"), complete), "", (0, 0)),
@@ -262,7 +264,7 @@ fn a_resumed_cron_job_skips_the_times_that_it_has_missed() {
         (suspended("CronJob"), Some("2027-01-09T12:00:40Z"), "2027-01-09T12:00:40Z"),
     ] {
         let cron_job = with(cron_job, json!({"status": {"lastScheduleTime": last}}));
-        let states = states(vec![cron_job], "--share-volumes");
+        let states = states(vec![cron_job], "--run-jobs --share-volumes");
         let first_active = states.iter().flatten().find(|cron_job| is_active(cron_job)).unwrap();
         assert_eq!(first_active.get_str("status.lastScheduleTime"), Some(expected), "{last:?}");
     }
@@ -348,7 +350,7 @@ fn a_reserved_volume_is_shared_only_with_consent() {
 #[test]
 fn a_lost_claim_is_created_again_and_no_interruption_loses_it_or_its_storage() {
     let before = vec![bound_volume(), lost_claim(), pod_with_claim("Pending", true), suspended("Job")];
-    let states = states(before, "--replace-lost-volumes");
+    let states = states(before, "--run-jobs --replace-lost-volumes");
 
     for objects in &states {
         let claim = find(objects, "PersistentVolumeClaim");
@@ -373,6 +375,24 @@ fn a_lost_claim_is_created_again_and_no_interruption_loses_it_or_its_storage() {
     let unannotated = with(bound_claim(), json!({"metadata": {"annotations": null}}));
     assert_eq!(after[2], with(unannotated, expected));
     assert!(is_active(&after[1]));
+}
+
+#[test]
+fn every_volume_that_a_lost_claim_could_release_is_retained_first() {
+    let unnamed = with(bound_claim(), json!({"spec": {"volumeName": null}}));
+    let unnamed = edited(unnamed, |claim| Hold::LostVolume.mark(claim));
+
+    for (case, claim, reference, expected) in [
+        ("half bound", unnamed, json!({"uid": "data"}), "Retain"),
+        ("about to be bound", lost_claim(), Value::Null, "Retain"),
+        ("bound to another claim", lost_claim(), json!({"uid": "other"}), "Delete"),
+    ] {
+        let volume = with(bound_volume(), json!({"spec": {"claimRef": reference}}));
+        let states = states(vec![volume, claim], "--replace-lost-volumes");
+
+        let without_claim = states.iter().find(|objects| find(objects, "PersistentVolumeClaim").is_none());
+        assert_eq!(without_claim.expect(case)[0].get_str(POLICY), Some(expected), "{case}");
+    }
 }
 
 #[test]

@@ -36,8 +36,9 @@ pub(crate) async fn handle(
     query: ResumeQuery,
 ) -> Result<ResumeReport, Status> {
     let hosted = service.served(id).await?;
-    let ResumeCluster { namespace, share_volumes, replace_lost_volumes } = query.request;
-    let consent = Consent { run_jobs: true, share_volumes, replace_lost_volumes, ..Consent::default() };
+    let run_jobs = query.request.runs_jobs();
+    let ResumeCluster { namespace, share_volumes, replace_lost_volumes, .. } = query.request;
+    let consent = Consent { run_jobs, share_volumes, replace_lost_volumes, ..Consent::default() };
     let options = ResumeOptions { consent, namespace, now: service.0.clock.now() };
 
     let user = UserInfo {

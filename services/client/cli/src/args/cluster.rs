@@ -107,13 +107,16 @@ pub enum ClusterCommand {
     Load(super::transfer::LoadArgs),
     /// Start what a copy has held back
     ///
-    /// After a fork, a restore, an undelete, an import or a load, it resumes the suspended Jobs, CronJobs and pods, and
-    /// the workloads whose webhooks exist. CronJobs skip the times that they have missed. Work that you or the source had
-    /// suspended stays so. To end a hibernation, see `roadstead cluster wake`.
+    /// After a fork, a restore, an undelete, an import or a load, it lifts the holds that --run-jobs, --share-volumes and
+    /// --replace-lost-volumes select. Without any of them, it resumes the suspended Jobs, CronJobs and pods. The workloads
+    /// whose webhooks exist always start.
+    ///
+    /// CronJobs skip the times that they have missed. Work that you or the source had suspended stays so. To end a
+    /// hibernation, see `roadstead cluster wake`.
     #[command(after_help = examples(&[
         "roadstead cluster resume staging --dry-run",
         "roadstead cluster resume staging -n shop --replace-lost-volumes",
-        "roadstead cluster resume --to new.kubeconfig --share-volumes",
+        "roadstead cluster resume --to new.kubeconfig --run-jobs --share-volumes",
     ]))]
     Resume(super::resume::ResumeArgs),
     /// List cloud volumes and snapshots, and hand volumes over

@@ -21,12 +21,16 @@ pub struct ResumeArgs {
     /// Resume only the objects in this namespace, and the volumes of its claims
     #[arg(long, short = 'n', value_parser = NonEmptyStringValueParser::new())]
     pub namespace: Option<String>,
-    /// Also bind the claims on storage that another cluster uses, such as NFS, so that both can change its data. --yes
-    /// does not imply this
+    /// Resume the suspended Jobs, CronJobs and pods. This is the default without --share-volumes and
+    /// --replace-lost-volumes
+    #[arg(long)]
+    pub run_jobs: bool,
+    /// Bind the claims on storage that another cluster uses, such as NFS, so that both can change its data. --yes does
+    /// not imply this
     #[arg(long)]
     pub share_volumes: bool,
-    /// Also give new, empty volumes to the claims whose data is gone or was not copied. No storage is deleted. --yes
-    /// does not imply this
+    /// Give new, empty volumes to the claims whose data is gone or was not copied. No storage is deleted. --yes does not
+    /// imply this
     #[arg(long)]
     pub replace_lost_volumes: bool,
     #[command(flatten)]

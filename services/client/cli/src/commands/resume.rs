@@ -75,6 +75,7 @@ async fn run(target: Target<'_>, args: &ResumeArgs) -> Result<()> {
     let output = args.output_args.output;
     let request = ResumeCluster {
         namespace: args.namespace.clone(),
+        run_jobs: args.run_jobs.then_some(true),
         share_volumes: args.share_volumes,
         replace_lost_volumes: args.replace_lost_volumes,
     };
@@ -118,6 +119,7 @@ fn describe(preview: &ResumeReport, request: &ResumeCluster) -> Vec<String> {
         lines.push("These objects stay held back:".to_owned());
     }
     let flag_for = |object: &HeldObject| match object.reason.as_str() {
+        "Suspended" => Some("--run-jobs"),
         "SharedVolume" if !request.share_volumes => Some("--share-volumes"),
         "LostVolume" if !request.replace_lost_volumes => Some("--replace-lost-volumes"),
         _ => None,

@@ -23,6 +23,8 @@ pub(super) struct ResumeParams {
     /// As in the request.
     namespace: Option<String>,
     /// As in the request.
+    run_jobs: Option<bool>,
+    /// As in the request.
     share_volumes: Option<bool>,
     /// As in the request.
     replace_lost_volumes: Option<bool>,
@@ -41,6 +43,7 @@ pub(super) async fn preview(
         Query::<ResumeParams>::try_from_uri(&uri).map_err(|error| ApiError::Invalid(error.body_text()))?;
     let request = ResumeCluster {
         namespace: params.namespace,
+        run_jobs: params.run_jobs,
         share_volumes: params.share_volumes.unwrap_or_default(),
         replace_lost_volumes: params.replace_lost_volumes.unwrap_or_default(),
     };

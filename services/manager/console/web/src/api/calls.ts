@@ -217,8 +217,8 @@ export async function resume(o: string, c: string, body: ResumeCluster): Promise
   const unfinished = (detail: string) => new ApiError(409, "Not everything was resumed", detail);
   for (let sent = 0; sent < MAX_RESUME_REQUESTS; sent++) {
     const report = await request<ResumeReport>(`${cluster(o, c)}/resume`, { method: "POST", body });
-    if (report.failures.length > 0) throw unfinished(report.failures.join("; "));
     if (report.is_complete) return report;
+    if (report.failures.length > 0) throw unfinished(report.failures.join("; "));
   }
   throw unfinished("Resume again for the rest.");
 }

@@ -1,4 +1,4 @@
-/** The checkboxes that lift the rules of a copy. Each is off until the user turns it on. */
+/** The checkboxes that lift the rules of a copy. */
 
 import { useState } from "react";
 import { CONSENT_FLAGS, CONSENT_LABELS, type ConsentFlag } from "../../api/wording";
@@ -8,7 +8,7 @@ import { CheckField } from "../../ui/controls";
 export type Consent = Partial<Record<ConsentFlag, true>>;
 
 const CONSEQUENCES: Record<ConsentFlag, string> = {
-  run_jobs: "The work that would be suspended then runs, even if it has run already or is running elsewhere.",
+  run_jobs: "Jobs, CronJobs and one-off pods then run, even if their work is done or is running elsewhere.",
   share_volumes: "Pods can then change the data that another cluster keeps on storage such as NFS.",
   replace_lost_volumes: "Claims without their data get new, empty volumes, and their pods start on those.",
   allow_inconsistent_volumes: "A pod's volumes may then be from different moments. A database may not start on them.",

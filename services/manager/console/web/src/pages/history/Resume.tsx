@@ -15,7 +15,11 @@ import { type Consent, ConsentFields } from "./ConsentFields";
 import { ObjectList } from "./PlanPreview";
 
 /** The flag that lifts each kind of hold, if it needs one. */
-const FLAGS: Record<string, ConsentFlag> = { SharedVolume: "share_volumes", LostVolume: "replace_lost_volumes" };
+const FLAGS: Record<string, ConsentFlag> = {
+  Suspended: "run_jobs",
+  SharedVolume: "share_volumes",
+  LostVolume: "replace_lost_volumes",
+};
 
 type Props = { namespace: string | undefined };
 
@@ -36,10 +40,12 @@ export function ResumeButton({ namespace }: Props) {
 
 function ResumeDialog({ namespace, onClose }: Props & { onClose: () => void }) {
   const { org, cluster } = useCluster();
-  const [consent, setConsent] = useState<Consent>({});
-  const body = { ...(namespace && { namespace }), ...consent };
+  const [consent, setConsent] = useState<Consent>({ run_jobs: true });
+  // The field's default depends on the other fields, so it is always sent.
+  const body = { ...(namespace && { namespace }), ...consent, run_jobs: consent.run_jobs ?? false };
   const preview = useReview(true, () => calls.previewResume(org, cluster.id, body), body);
-  const relevant = preview.data?.held.flatMap(({ reason }) => FLAGS[reason] ?? []) ?? [];
+  const objects = preview.data ? [...preview.data.resumed, ...preview.data.held] : [];
+  const relevant = objects.flatMap(({ reason }) => FLAGS[reason] ?? []);
 
   const resume = async () => {
     const { held_count } = await calls.resume(org, cluster.id, body).catch(async (thrown: unknown) => {
@@ -54,7 +60,7 @@ function ResumeDialog({ namespace, onClose }: Props & { onClose: () => void }) {
       wide
       title={`Resume held work in ${namespace ? `the namespace ${namespace}` : cluster.name}`}
       submit="Resume"
-      disabled={!preview.data?.resumed_count}
+      disabled={!preview.data || preview.data.is_complete}
       isDraft={false}
       onSubmit={resume}
       onClose={onClose}
@@ -74,8 +80,9 @@ function ResumeDialog({ namespace, onClose }: Props & { onClose: () => void }) {
 const lineOf = ({ resource, namespace, name, message }: HeldObject) =>
   `${resource} ${namespace ? `${namespace}/${name}` : name}: ${forConsole(message)}`;
 
-function Report({ resumed, resumed_count, held, held_count }: ResumeReport) {
-  if (resumed_count + held_count === 0) return <Note>Nothing is held back.</Note>;
+function Report({ resumed, resumed_count, held, held_count, is_complete }: ResumeReport) {
+  if (resumed_count + held_count === 0)
+    return <Note>{is_complete ? "Nothing is held back." : "Only the cleanup after earlier holds remains."}</Note>;
   return (
     <>
       <div>
