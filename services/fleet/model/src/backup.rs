@@ -96,9 +96,6 @@ pub struct RestoreCluster {
     /// Do not suspend the Jobs and pods that would run again.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub run_jobs: bool,
-    /// Bind the claims on storage that another cluster may use.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub share_volumes: bool,
     /// Use snapshots of a pod's volumes that are not from one moment. A database may not start on them.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub allow_inconsistent_volumes: bool,
@@ -151,7 +148,6 @@ impl RestoreCluster {
             with_volumes: self.with_volumes,
             replace_lost_volumes: self.replace_lost_volumes,
             run_jobs: self.run_jobs,
-            share_volumes: self.share_volumes,
             allow_inconsistent_volumes: self.allow_inconsistent_volumes,
             ..RestoreChoices::default()
         }
@@ -174,9 +170,6 @@ pub struct Undelete {
     /// Do not suspend the Jobs and pods that would run again.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub run_jobs: bool,
-    /// Bind the claims on storage that another cluster may use.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub share_volumes: bool,
     /// Use snapshots of a pod's volumes that are not from one moment. A database may not start on them.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub allow_inconsistent_volumes: bool,
@@ -187,7 +180,6 @@ impl Undelete {
         RestoreChoices {
             replace_lost_volumes: self.replace_lost_volumes,
             run_jobs: self.run_jobs,
-            share_volumes: self.share_volumes,
             allow_inconsistent_volumes: self.allow_inconsistent_volumes,
             ..RestoreChoices::default()
         }

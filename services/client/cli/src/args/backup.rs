@@ -95,6 +95,8 @@ pub struct ForkArgs {
     #[arg(long)]
     pub allow_unconfined_pods: bool,
     #[command(flatten)]
+    pub sharing: SharingArgs,
+    #[command(flatten)]
     pub preview_args: PreviewArgs,
     #[command(flatten)]
     pub wait: WaitArgs,
@@ -108,14 +110,19 @@ pub struct ConsentArgs {
     /// Do not suspend Jobs and other work that has run or is running elsewhere. --yes does not imply this
     #[arg(long)]
     pub run_jobs: bool,
-    /// Bind the claims on storage that another cluster uses, such as NFS, so that both can change its data. --yes
-    /// does not imply this
-    #[arg(long)]
-    pub share_volumes: bool,
     /// Give new, empty volumes to the claims whose data is gone or is not copied, so that their pods can start.
     /// --yes does not imply this
     #[arg(long)]
     pub replace_lost_volumes: bool,
+}
+
+/// The option of the copies whose source keeps running: a fork, an import and a load.
+#[derive(Debug, Args)]
+pub struct SharingArgs {
+    /// Bind the claims on storage that another cluster uses, such as NFS, so that both can change its data. --yes
+    /// does not imply this
+    #[arg(long)]
+    pub share_volumes: bool,
 }
 
 /// The options that a restore, an undelete and a fork share.

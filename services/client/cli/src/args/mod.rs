@@ -43,7 +43,7 @@ pub mod volumes;
 pub mod webhooks;
 
 pub use access::{AccessCommand, GrantCommand, KubeconfigArgs};
-pub use backup::{BackupArgs, BackupCommand, ConsentArgs, ForkArgs, PreviewArgs};
+pub use backup::{BackupArgs, BackupCommand, ConsentArgs, ForkArgs, PreviewArgs, SharingArgs};
 pub use billing::{BillingCommand, ChargesCommand, EstimateArgs, PlanCommand, PricesCommand, StatementArgs};
 pub use cell::{CellArgs, CellCommand};
 pub use cluster::{

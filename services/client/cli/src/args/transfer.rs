@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::Args;
 
 use super::parse_duration;
-use super::{Changes, ClusterOperand, ConfirmArgs, ConsentArgs, OutputArgs, Reads};
+use super::{Changes, ClusterOperand, ConfirmArgs, ConsentArgs, OutputArgs, Reads, SharingArgs};
 
 #[derive(Debug, Args)]
 pub struct ImportArgs {
@@ -52,6 +52,8 @@ pub struct TransferArgs {
     pub timeout: Duration,
     #[command(flatten)]
     pub consent: ConsentArgs,
+    #[command(flatten)]
+    pub sharing: SharingArgs,
     #[command(flatten)]
     pub confirm: ConfirmArgs,
     #[command(flatten)]

@@ -86,7 +86,6 @@ pub(super) async fn run_backup_command(fleet: &FleetSession, command: BackupComm
                 with_volumes,
                 replace_lost_volumes: preview_args.consent.replace_lost_volumes,
                 run_jobs: preview_args.consent.run_jobs,
-                share_volumes: preview_args.consent.share_volumes,
                 allow_inconsistent_volumes: preview_args.allow_inconsistent_volumes,
             };
             let preview = client.preview_restore(org, cluster, &request).await;
@@ -128,7 +127,7 @@ async fn fork(fleet: &FleetSession, args: ForkArgs) -> Result<()> {
         allow_unconfined_pods: args.allow_unconfined_pods,
         replace_lost_volumes: args.preview_args.consent.replace_lost_volumes,
         run_jobs: args.preview_args.consent.run_jobs,
-        share_volumes: args.preview_args.consent.share_volumes,
+        share_volumes: args.sharing.share_volumes,
         allow_inconsistent_volumes: args.preview_args.allow_inconsistent_volumes,
     };
 

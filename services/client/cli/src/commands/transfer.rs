@@ -77,7 +77,8 @@ async fn transfer(
     args: TransferArgs,
 ) -> Result<()> {
     let output = args.output_args.output;
-    let ConsentArgs { run_jobs, share_volumes, replace_lost_volumes } = args.consent;
+    let ConsentArgs { run_jobs, replace_lost_volumes } = args.consent;
+    let share_volumes = args.sharing.share_volumes;
     let options = PlanOptions {
         storage_classes: unique_pairs(args.storage_class)?.into_iter().collect(),
         consent: Consent { run_jobs, share_volumes, replace_lost_volumes, ..Consent::default() },

@@ -58,7 +58,6 @@ pub(super) async fn undelete(
     let mut request = Undelete {
         replace_lost_volumes: args.consent.replace_lost_volumes,
         run_jobs: args.consent.run_jobs,
-        share_volumes: args.consent.share_volumes,
         allow_inconsistent_volumes: args.allow_inconsistent_volumes,
         ..request
     };

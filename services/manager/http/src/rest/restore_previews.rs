@@ -36,8 +36,6 @@ pub(super) struct RestoreParams {
     /// As in the restore.
     run_jobs: Option<bool>,
     /// As in the restore.
-    share_volumes: Option<bool>,
-    /// As in the restore.
     allow_inconsistent_volumes: Option<bool>,
 }
 
@@ -55,8 +53,6 @@ pub(super) struct UndeleteParams {
     replace_lost_volumes: Option<bool>,
     /// As in the undelete.
     run_jobs: Option<bool>,
-    /// As in the undelete.
-    share_volumes: Option<bool>,
     /// As in the undelete.
     allow_inconsistent_volumes: Option<bool>,
 }
@@ -106,7 +102,6 @@ pub(super) async fn restore(
         with_volumes: params.with_volumes.unwrap_or_default(),
         replace_lost_volumes: params.replace_lost_volumes.unwrap_or_default(),
         run_jobs: params.run_jobs.unwrap_or_default(),
-        share_volumes: params.share_volumes.unwrap_or_default(),
         allow_inconsistent_volumes: params.allow_inconsistent_volumes.unwrap_or_default(),
         ..RestoreChoices::default()
     };
@@ -127,7 +122,6 @@ pub(super) async fn undelete(
     let choices = RestoreChoices {
         replace_lost_volumes: params.replace_lost_volumes.unwrap_or_default(),
         run_jobs: params.run_jobs.unwrap_or_default(),
-        share_volumes: params.share_volumes.unwrap_or_default(),
         allow_inconsistent_volumes: params.allow_inconsistent_volumes.unwrap_or_default(),
         ..RestoreChoices::default()
     };

@@ -127,7 +127,7 @@ function ForkDialog({ moment: { point, text }, onClose }: { moment: Moment; onCl
           ))}
         </div>
       </details>
-      <PlanPreview query={preview} consent={consent} onConsent={setConsent} />
+      <PlanPreview isFork query={preview} consent={consent} onConsent={setConsent} />
     </FormDialog>
   );
 }

@@ -15,13 +15,18 @@ import { type PreviewOutcome, relevantConsents } from "./previews";
 const MAX_LINES = 1000;
 
 /** `query` must have the options of the request, including `consent`. */
-type Props = { query: UseQueryResult<PreviewOutcome | null>; consent: Consent; onConsent: (consent: Consent) => void };
+type Props = {
+  query: UseQueryResult<PreviewOutcome | null>;
+  consent: Consent;
+  onConsent: (consent: Consent) => void;
+  isFork?: boolean;
+};
 
-export function PlanPreview({ query, consent, onConsent }: Props) {
+export function PlanPreview({ query, consent, onConsent, isFork = false }: Props) {
   const latest = query.error ? asApiError(query.error) : query.data;
   return (
     <>
-      <ConsentFields relevant={latest ? relevantConsents(latest) : []} value={consent} onChange={onConsent} />
+      <ConsentFields relevant={latest ? relevantConsents(latest, isFork) : []} value={consent} onChange={onConsent} />
       <Loaded query={query} label="the preview">
         {(outcome) => outcome && <Plan of={outcome} />}
       </Loaded>

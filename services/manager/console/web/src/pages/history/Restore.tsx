@@ -10,7 +10,7 @@ import { useCluster } from "../cluster/context";
 import type { Consent } from "./ConsentFields";
 import { refreshChanges } from "./past";
 import { PlanPreview } from "./PlanPreview";
-import { previewedPoint, previewOrError } from "./previews";
+import { previewOrError } from "./previews";
 
 /** `point` is a revision, a time, `before:REVISION` or `latest`. `text` names it for the user. */
 export type Moment = { point: string; text: string };
@@ -37,7 +37,7 @@ export function RestoreDialog({ moment, onDone, onClose }: RestoreProps & { onCl
   const body = { point: moment.point, with_rbac: withRbac, ...(withVolumes && { with_volumes: true }), ...consent };
   const preview = useReview(true, () => previewOrError(calls.previewRestore(org, cluster.id, body)), body);
   const restore = async () => {
-    onDone(await calls.restore(org, cluster.id, { ...body, point: previewedPoint(body.point, preview.data) }));
+    onDone(await calls.restore(org, cluster.id, body));
     void refreshChanges();
   };
   return (

@@ -21,7 +21,7 @@ test.each<[string, string, PreviewOutcome, string]>([
   ["the latest state with new snapshots", "latest", preview({ volumes: [VOLUME] }), "latest"],
   ["the latest state without a preview", "latest", failure(504, "timed out"), "latest"],
   ["any other point as it is", "before:9", preview(), "before:9"],
-])("a request has %s", (_, requested, outcome, expected) => expect(previewedPoint(requested, outcome)).toBe(expected));
+])("a fork has %s", (_, requested, outcome, expected) => expect(previewedPoint(requested, outcome)).toBe(expected));
 
 test.each<[string, ConsentFlag]>([
   ["JobSuspended", "run_jobs"],
@@ -30,7 +30,7 @@ test.each<[string, ConsentFlag]>([
   ["NewerSnapshotsSkipped", "allow_inconsistent_volumes"],
 ])("the planner's warning %s offers %s", (reason, flag) => {
   const warnings = [{ reason, category: "data", message: "", count: 1, objects: [] }];
-  expect(relevantConsents(preview({ warnings }))).toEqual([flag]);
+  expect(relevantConsents(preview({ warnings }), true)).toEqual([flag]);
   expect(source("warnings.rs")).toContain(`    ${reason},`);
 });
 
@@ -42,7 +42,10 @@ test.each<[string, PreviewOutcome, readonly ConsentFlag[]]>([
   ["a refusal with a flag", failure(409, "with --allow-inconsistent-volumes"), ["allow_inconsistent_volumes"]],
   ["another refusal", failure(409, "these claims have no snapshot"), []],
   ["a preview that failed", failure(504, "timed out"), CONSENT_FLAGS],
-])("the flags that matter for %s", (_, outcome, expected) => expect(relevantConsents(outcome)).toEqual(expected));
+])("the flags that matter for %s", (_, outcome, expected) => {
+  expect(relevantConsents(outcome, true)).toEqual(expected);
+  expect(relevantConsents(outcome, false)).toEqual(expected.filter((flag) => flag !== "share_volumes"));
+});
 
 test("the planner's refusal of separate snapshots names its flag", () => {
   expect(source("review/snapshot_sets.rs")).toContain("--allow-inconsistent-volumes");

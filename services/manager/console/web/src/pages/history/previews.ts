@@ -20,8 +20,9 @@ export async function previewOrError(preview: Promise<RestorePreview>): Promise<
 const newSnapshots = ({ volumes = [] }: RestorePreview) => volumes.filter((volume) => !volume.snapshot_id).length;
 
 /**
- * Returns the point that has exactly the previewed objects. Only `latest` can name another state by the time that the
- * user confirms. It is kept if a fork takes new snapshots, because a revision would select earlier ones.
+ * Returns the point of a fork that has exactly the previewed objects. Only `latest` can name another state by the time
+ * that the user confirms. It is kept if the fork takes new snapshots, because a revision would select earlier ones.
+ * A restore must not use this, because it would revert the writes since its preview.
  */
 export function previewedPoint(requested: string, outcome: PreviewOutcome | null | undefined): string {
   if (requested !== "latest" || !outcome || outcome instanceof ApiError || newSnapshots(outcome) > 0) return requested;
@@ -29,10 +30,12 @@ export function previewedPoint(requested: string, outcome: PreviewOutcome | null
 }
 
 /** Returns the flags that would change the plan, or lift its refusal. Without a preview, any of them may. */
-export function relevantConsents(outcome: PreviewOutcome): readonly ConsentFlag[] {
+export function relevantConsents(outcome: PreviewOutcome, isFork: boolean): readonly ConsentFlag[] {
+  // After a restore or an undelete, no other cluster uses the storage.
+  const flags = CONSENT_FLAGS.filter((flag) => isFork || flag !== "share_volumes");
   if (outcome instanceof ApiError) {
     // All refusals of a plan have one problem type, so only the message says that a flag lifts this one.
-    return CONSENT_FLAGS.filter((flag) => outcome.status >= 500 || outcome.detail.includes(CONSENT_LABELS[flag]));
+    return flags.filter((flag) => outcome.status >= 500 || outcome.detail.includes(CONSENT_LABELS[flag]));
   }
 
   // `blocked` would not do: it also has the workloads that an earlier copy held back, which no flag of this one starts.
@@ -44,5 +47,5 @@ export function relevantConsents(outcome: PreviewOutcome): readonly ConsentFlag[
     // The fork's operation finds out whether new snapshots are from one moment.
     allow_inconsistent_volumes: warns("VolumeNotFromOneMoment", "NewerSnapshotsSkipped") || newSnapshots(outcome) > 1,
   };
-  return CONSENT_FLAGS.filter((flag) => matters[flag]);
+  return flags.filter((flag) => matters[flag]);
 }
