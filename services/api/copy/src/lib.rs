@@ -53,7 +53,8 @@ pub use state::{
     SNAPSHOT_MIRROR_LABEL, is_declared, is_runtime_state, is_snapshot_mirror, runtime_state_test,
 };
 pub use storage::{
-    RETAINED_ANNOTATION, hold_claim, is_reserved, protect_source, reserve_volume, retain_volume, share_volume,
+    DeletionPolicy, RETAINED_ANNOTATION, hold_claim, is_reserved, protect_source, reserve_volume,
+    retain_volume, share_volume,
 };
 pub use tokens::{is_automatic_token, is_join_token, is_token_secret, renew_token};
 pub use webhooks::{

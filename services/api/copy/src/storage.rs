@@ -9,12 +9,11 @@ use crate::marks::{Hold, LOST_VOLUME_ANNOTATION, SHARED_VOLUME_ANNOTATION};
 use crate::object::{ANNOTATIONS, api_group, built_in_kind, remove_key, set_key};
 use crate::state::is_declared;
 
-/// A PersistentVolume with this annotation keeps its reclaim policy, unless `kubectl patch` or `kubectl edit` changes it.
-/// The value is `true`.
+/// An object with this annotation keeps its [`DeletionPolicy`], unless `kubectl patch` or `kubectl edit` changes it. The
+/// value is `true`. Stock Kubernetes ignores it.
 pub const RETAINED_ANNOTATION: &str = "roadstead.dev/retained-by-copy";
 
 const CLAIM_UID: &str = "spec.claimRef.uid";
-const DELETION_POLICY: &str = "spec.deletionPolicy";
 const MANAGEMENT_POLICIES: &str = "spec.managementPolicies";
 
 /// The UID in the `claimRef` of a reserved volume in a fork. No claim has it.
@@ -33,32 +32,54 @@ const RETAINING_ANNOTATIONS: [(&str, &str, &str); 2] = [
     (".cnrm.cloud.google.com", "cnrm.cloud.google.com/deletion-policy", "abandon"),
 ];
 
+/// The field that decides whether deleting an object also deletes the storage or the cloud resource behind it.
+#[derive(Debug, Clone, Copy)]
+pub struct DeletionPolicy {
+    /// The path of the map that has the field.
+    pub parent: &'static str,
+    /// The name of the field. Unlike a path, it may contain dots.
+    pub key: &'static str,
+    retaining_value: &'static str,
+}
+
+impl DeletionPolicy {
+    /// Returns `None` if `object` is of a kind that has no such field.
+    pub fn of(object: &Document) -> Option<DeletionPolicy> {
+        let group = api_group(object);
+        let has_policy = object.get("spec.deletionPolicy").is_some();
+
+        let (parent, key, retaining_value) = if built_in_kind(object) == "PersistentVolume" {
+            ("spec", "persistentVolumeReclaimPolicy", "Retain")
+        } else if has_policy && STORAGE_GROUPS.contains(&group) {
+            ("spec", "deletionPolicy", "Retain")
+        } else if has_policy && object.get("spec.forProvider").is_some() {
+            // A managed resource of Crossplane. Its providers have groups of their own.
+            ("spec", "deletionPolicy", "Orphan")
+        } else {
+            let (_, key, value) =
+                RETAINING_ANNOTATIONS.into_iter().find(|(suffix, ..)| group.ends_with(suffix))?;
+            (ANNOTATIONS, key, value)
+        };
+        Some(DeletionPolicy { parent, key, retaining_value })
+    }
+
+    /// Returns true if deleting `object` leaves the resource behind it.
+    pub fn retains(self, object: &Document) -> bool {
+        object.get(self.parent).is_some_and(|parent| parent[self.key] == self.retaining_value)
+    }
+
+    /// Makes `object` retain its resource, even if its manifest is applied again.
+    pub fn retain(self, object: &mut Document) {
+        set_key(object, self.parent, self.key, self.retaining_value);
+        set_key(object, ANNOTATIONS, RETAINED_ANNOTATION, "true");
+    }
+}
+
 /// Changes `object` so that deleting it leaves the storage or the cloud resource behind it, which the source still uses.
 /// Returns true if `object` is of such a kind.
 pub fn protect_source(object: &mut Document) -> bool {
-    let group = api_group(object);
-    let annotation = RETAINING_ANNOTATIONS.into_iter().find(|(suffix, ..)| group.ends_with(suffix));
-    let has_policy = object.get(DELETION_POLICY).is_some();
-
-    if built_in_kind(object) == "PersistentVolume" {
-        object.set("spec.persistentVolumeReclaimPolicy", "Retain");
-    } else if has_policy && STORAGE_GROUPS.contains(&group) {
-        object.set(DELETION_POLICY, "Retain");
-    } else if has_policy && object.get("spec.forProvider").is_some() {
-        // A managed resource of Crossplane. Its providers have groups of their own.
-        object.set(DELETION_POLICY, "Orphan");
-    } else if object.get(MANAGEMENT_POLICIES).is_some() && object.get("spec.forProvider").is_some() {
-        // The namespaced resources of Crossplane 2 have only this list.
-        let policies = object.get_array(MANAGEMENT_POLICIES);
-        let is_allowed = |action: &&str| policies.iter().any(|policy| policy == action || policy == "*");
-        let kept: Vec<&str> =
-            ["Observe", "Create", "Update", "LateInitialize"].into_iter().filter(is_allowed).collect();
-        object.set(MANAGEMENT_POLICIES, kept);
-    } else if let Some((_, key, value)) = annotation {
-        set_key(object, ANNOTATIONS, key, value);
-    } else {
-        return false;
-    }
+    let Some(policy) = DeletionPolicy::of(object) else { return false };
+    policy.retain(object);
     true
 }
 

@@ -96,7 +96,12 @@ fn deleting_a_copy_leaves_the_storage_of_its_source() {
         ("example.com/v1", "Widget", deletes, POLICY, "Delete"),
     ] {
         let mut copy = object(api_version, kind, body);
-        protect_source(&mut copy);
+        let is_protected = protect_source(&mut copy);
+        assert_eq!(
+            copy.annotation(crate::RETAINED_ANNOTATION).is_some(),
+            is_protected,
+            "{api_version} {kind}"
+        );
         assert_eq!(copy.pointer(pointer), Some(&json!(expected)), "{api_version} {kind}");
     }
 }

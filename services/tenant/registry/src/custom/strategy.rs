@@ -9,6 +9,7 @@ use api_structural::{ScalePaths, UpdateScope};
 use serde_json::Value;
 
 use super::definition::CustomResource;
+use crate::kinds::copied_storage;
 use crate::strategy::{GenerationPolicy, Strategy, WriteContext, WriteScope, field_text};
 use crate::validation::meta;
 
@@ -26,6 +27,9 @@ impl Strategy for CustomResource {
         if self.has_status() {
             new.clear_status();
         }
+    }
+    fn prepare_for_update(&self, _write_ctx: &WriteContext<'_>, new: &mut Document, old: &Document) {
+        copied_storage::keep_deletion_policy(new, old);
     }
     fn validate_write(
         &self,

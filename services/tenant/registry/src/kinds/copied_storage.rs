@@ -1,16 +1,15 @@
-//! Lets the manifests of claims and volumes apply without harm after a restore or a fork has changed these objects.
+//! Lets the manifests of claims, volumes and cloud resources apply without harm after a copy has changed these objects.
 //!
 //! Upstream has no such rules. They apply only to the objects with an annotation of `api-copy`, and only keep stored
 //! values, so they allow no change that validation or admission would refuse.
 
-use api_copy::{RETAINED_ANNOTATION, original_fields};
+use api_copy::{DeletionPolicy, RETAINED_ANNOTATION, original_fields};
 use api_machinery::Document;
 use api_machinery::json::text;
 use serde_json::Value;
 
 const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
 const MANAGED_FIELDS: &str = "metadata.managedFields";
-const RECLAIM_POLICY: &str = "spec.persistentVolumeReclaimPolicy";
 
 /// Ignores the fields in which an update of a claim asks for the value from before the copy.
 pub(super) fn accept_original_fields(new: &mut Document, old: &Document) {
@@ -32,9 +31,9 @@ pub(super) fn accept_original_fields(new: &mut Document, old: &Document) {
 }
 
 /// Takes a field of the spec from all managers. A server-side apply of the manifest would conflict with any other owner.
-fn disown(claim: &mut Document, field: &str) {
+fn disown(object: &mut Document, field: &str) {
     let key = format!("f:{field}");
-    for entry in claim.get_mut(MANAGED_FIELDS).and_then(Value::as_array_mut).into_iter().flatten() {
+    for entry in object.get_mut(MANAGED_FIELDS).and_then(Value::as_array_mut).into_iter().flatten() {
         let Some(Value::Object(fields)) = entry.get_mut("fieldsV1") else { continue };
         let Some(Value::Object(spec)) = fields.get_mut("f:spec") else { continue };
 
@@ -45,18 +44,29 @@ fn disown(claim: &mut Document, field: &str) {
     }
 }
 
-/// Ignores a change of a retained volume's reclaim policy, unless an admin makes it by hand.
-pub(super) fn keep_reclaim_policy(new: &mut Document, old: &Document) {
-    if old.annotation(RETAINED_ANNOTATION).is_none() || new.annotation(RETAINED_ANNOTATION).is_none() {
+/// Ignores a change of a retained object's deletion policy, unless an admin makes it by hand.
+///
+/// A request that also removes the annotation is no exception, because replacing the object with its manifest does that.
+pub(crate) fn keep_deletion_policy(new: &mut Document, old: &Document) {
+    let was_marked = old.annotation(RETAINED_ANNOTATION).is_some();
+    if !was_marked && new.annotation(RETAINED_ANNOTATION).is_none() {
         return;
     }
+    let Some(policy) = DeletionPolicy::of(old) else { return };
 
-    // A request that changes a field has become its only owner by now.
-    let is_by_hand = new.get_array(MANAGED_FIELDS).iter().any(|entry| {
-        matches!(text(&entry["manager"]), "kubectl-edit" | "kubectl-patch")
-            && entry.pointer("/fieldsV1/f:spec/f:persistentVolumeReclaimPolicy").is_some()
-    });
-    if !is_by_hand && old.get_str(RECLAIM_POLICY) == Some("Retain") {
-        new.set(RECLAIM_POLICY, "Retain");
+    if was_marked && policy.retains(old) && !policy.retains(new) && !is_set_by_hand(new, policy) {
+        policy.retain(new);
     }
+    if policy.retains(new) && policy.parent == "spec" {
+        disown(new, policy.key);
+    }
+}
+
+/// A request that changes a field has become its only owner by now.
+fn is_set_by_hand(new: &Document, policy: DeletionPolicy) -> bool {
+    new.get_array(MANAGED_FIELDS).iter().any(|entry| {
+        let mut names = policy.parent.split('.').chain([policy.key]);
+        matches!(text(&entry["manager"]), "kubectl-edit" | "kubectl-patch")
+            && names.try_fold(&entry["fieldsV1"], |fields, name| fields.get(format!("f:{name}"))).is_some()
+    })
 }

@@ -16,7 +16,7 @@ pub(crate) mod autoscaling;
 pub(crate) mod batch;
 pub(crate) mod certificates;
 pub(crate) mod config;
-mod copied_storage;
+pub(crate) mod copied_storage;
 pub(crate) mod csi;
 pub(crate) mod definitions;
 pub(crate) mod devices;

@@ -36,7 +36,7 @@ impl Strategy for PersistentVolumeStrategy {
         new.set("status", json!({"phase": "Pending", "lastPhaseTransitionTime": now}));
     }
     fn prepare_for_update(&self, _write_ctx: &WriteContext<'_>, new: &mut Document, old: &Document) {
-        copied_storage::keep_reclaim_policy(new, old);
+        copied_storage::keep_deletion_policy(new, old);
     }
     fn prepare_for_status_update(&self, write_ctx: &WriteContext<'_>, new: &mut Document, old: &Document) {
         const SINCE: &str = "status.lastPhaseTransitionTime";

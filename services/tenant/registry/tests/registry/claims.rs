@@ -88,7 +88,7 @@ async fn only_an_admin_by_hand_changes_the_policy_of_a_volume_that_a_copy_retain
         (retained(), "kubectl-client-side-apply", json!({}), "Retain"),
         (retained(), "helm", json!({}), "Retain"),
         (retained(), "kubectl-patch", json!({}), "Delete"),
-        (retained(), "another-client", json!({RETAINED_ANNOTATION: null}), "Delete"),
+        (retained(), "kubectl-replace", json!({RETAINED_ANNOTATION: null}), "Retain"),
         (json!({}), "helm", json!({}), "Delete"),
     ] {
         let mut cluster = cluster().await;
@@ -103,5 +103,6 @@ async fn only_an_admin_by_hand_changes_the_policy_of_a_volume_that_a_copy_retain
         let patch = json!({"metadata": {"annotations": patched}, "spec": {"persistentVolumeReclaimPolicy": "Delete"}});
         let volume = cluster.patch("persistentvolumes", "v", PatchRequest::Merge(patch)).await.unwrap();
         assert_eq!(volume.get_str(POLICY), Some(expected), "{manager}");
+        assert!(expected == "Delete" || volume.annotation(RETAINED_ANNOTATION).is_some(), "{manager}");
     }
 }

@@ -64,6 +64,34 @@ impl TestCluster {
 }
 
 #[tokio::test]
+async fn a_manifest_does_not_let_a_copy_delete_the_resource_of_its_source() {
+    let cluster = cluster().await;
+    let schema = json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true});
+    cluster.define(definition(vec![version("v1", true, schema)])).await;
+
+    let manifest = json!({
+        "apiVersion": "example.com/v1", "kind": "Widget", "metadata": {"name": "a"},
+        "spec": {"deletionPolicy": "Delete", "forProvider": {"region": "a"}},
+    });
+    let mut copy = doc(manifest.clone());
+    assert!(api_copy::protect_source(&mut copy));
+    cluster.create(WIDGETS, copy.into_value()).await.unwrap();
+
+    let merge = || PatchRequest::Merge(manifest.clone());
+    let apply = PatchRequest::Apply { document: manifest.clone(), manager: "helm".to_owned(), force: false };
+    let unmark = json!({"metadata": {"annotations": {api_copy::RETAINED_ANNOTATION: null}}});
+    for (step, patch, expected) in [
+        ("applied by the client", merge(), "Orphan"),
+        ("applied on the server", apply, "Orphan"),
+        ("the annotation is removed", PatchRequest::Merge(unmark), "Orphan"),
+        ("applied afterward", merge(), "Delete"),
+    ] {
+        let widget = cluster.patch(WIDGETS, "default/a", patch).await.expect(step);
+        assert_eq!(widget.get_str("spec.deletionPolicy"), Some(expected), "{step}");
+    }
+}
+
+#[tokio::test]
 async fn established_crd_serves_its_resource() {
     let cluster = cluster().await;
     let refused = cluster.create(WIDGETS, widget("a", json!({}))).await.unwrap_err();

@@ -45,7 +45,6 @@ impl Review<'_> {
                 continue;
             }
 
-            api_copy::retain_volume(&mut volume);
             if self.options.share_volumes {
                 share_volume(&mut volume);
             } else {
