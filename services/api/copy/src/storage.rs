@@ -39,7 +39,8 @@ pub struct DeletionPolicy {
     pub parent: &'static str,
     /// The name of the field. Unlike a path, it may contain dots.
     pub key: &'static str,
-    retaining_value: &'static str,
+    /// `None` for a list of allowed actions, which retains the resource if it lacks `Delete`.
+    retaining_value: Option<&'static str>,
 }
 
 impl DeletionPolicy {
@@ -47,32 +48,51 @@ impl DeletionPolicy {
     pub fn of(object: &Document) -> Option<DeletionPolicy> {
         let group = api_group(object);
         let has_policy = object.get("spec.deletionPolicy").is_some();
+        // A managed resource of Crossplane. Its providers have groups of their own.
+        let is_managed = object.get("spec.forProvider").is_some();
 
         let (parent, key, retaining_value) = if built_in_kind(object) == "PersistentVolume" {
-            ("spec", "persistentVolumeReclaimPolicy", "Retain")
+            ("spec", "persistentVolumeReclaimPolicy", Some("Retain"))
         } else if has_policy && STORAGE_GROUPS.contains(&group) {
-            ("spec", "deletionPolicy", "Retain")
-        } else if has_policy && object.get("spec.forProvider").is_some() {
-            // A managed resource of Crossplane. Its providers have groups of their own.
-            ("spec", "deletionPolicy", "Orphan")
+            ("spec", "deletionPolicy", Some("Retain"))
+        } else if has_policy && is_managed {
+            ("spec", "deletionPolicy", Some("Orphan"))
+        } else if is_managed && object.get(MANAGEMENT_POLICIES).is_some() {
+            // The namespaced resources of Crossplane 2 have only this list.
+            ("spec", "managementPolicies", None)
         } else {
             let (_, key, value) =
                 RETAINING_ANNOTATIONS.into_iter().find(|(suffix, ..)| group.ends_with(suffix))?;
-            (ANNOTATIONS, key, value)
+            (ANNOTATIONS, key, Some(value))
         };
         Some(DeletionPolicy { parent, key, retaining_value })
     }
 
     /// Returns true if deleting `object` leaves the resource behind it.
     pub fn retains(self, object: &Document) -> bool {
-        object.get(self.parent).is_some_and(|parent| parent[self.key] == self.retaining_value)
+        match self.retaining_value {
+            Some(value) => object.get(self.parent).is_some_and(|parent| parent[self.key] == value),
+            None => !allows_action(object, "Delete"),
+        }
     }
 
     /// Makes `object` retain its resource, even if its manifest is applied again.
     pub fn retain(self, object: &mut Document) {
-        set_key(object, self.parent, self.key, self.retaining_value);
+        if let Some(value) = self.retaining_value {
+            set_key(object, self.parent, self.key, value);
+        } else {
+            let actions = ["Observe", "Create", "Update", "LateInitialize"].into_iter();
+            let kept: Vec<&str> = actions.filter(|action| allows_action(object, action)).collect();
+            object.set(MANAGEMENT_POLICIES, kept);
+        }
         set_key(object, ANNOTATIONS, RETAINED_ANNOTATION, "true");
     }
+}
+
+/// Returns true if Crossplane may do this with the cloud resource of `object`. By default, it may do everything.
+fn allows_action(object: &Document, action: &str) -> bool {
+    object.get(MANAGEMENT_POLICIES).is_none()
+        || object.get_array(MANAGEMENT_POLICIES).iter().any(|policy| policy == action || policy == "*")
 }
 
 /// Changes `object` so that deleting it leaves the storage or the cloud resource behind it, which the source still uses.
