@@ -75,19 +75,21 @@ const NOT_FIELDS: &[&str] = &[
     "cluster cpuManagerPolicy kubernetesVersion serviceAccountAnnotations",
     // Fields of the CSI snapshotter's custom resources.
     "spec.deletionPolicy status.boundVolumeSnapshotContentName status.readyToUse status.snapshotHandle",
-    // A field of the managed resources of Crossplane.
-    "spec.forProvider",
+    "spec.source.volumeSnapshotContentName spec.volumeSnapshotRef.namespace spec.volumeSnapshotRef.uid",
+    // Fields of the custom resources of Crossplane and Kubeflow.
+    "spec.forProvider spec.managementPolicies spec.runPolicy.suspend",
     // Fields of the ledger of cloud resources.
     "created.id deleting claim createdAt isBlock isReady origin phase.created.id provider volumeId",
     "resource.snapshot resource.snapshot.origin.reason resource.volume.sizeBytes resource.volume.zone",
+    "consistency resource.snapshot.origin resource.snapshot.sizeBytes set set.id size",
     // Attributes of the spans of traces.
     "client.address k8s.node.name request_id url.path url.scheme",
     // The name of a metric.
     "kubernetes_healthcheck",
     // A field of `dataSourceRef` that is removed from its copy in `dataSource`.
     "spec.dataSource.namespace",
-    // A member of a JSON patch operation.
-    "op",
+    // Members of a JSON patch operation, and of a field manager's set of fields.
+    "op f:spec",
     // Keys of maps.
     "blockOutbound chainID cpu dev.roadstead.CustomResource fault info inventory kubeconfig memory nodeEncryption",
     // Claims of a JSON Web Token.

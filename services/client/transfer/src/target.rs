@@ -153,7 +153,9 @@ pub(crate) async fn find_problems(
     }
 
     for (api_version, kind, plural, spec) in sample_objects() {
-        let metadata = json!({"generateName": "roadstead-check-"});
+        // Many webhooks patch in a label or an annotation, and fail on an object that has none yet.
+        let marks = json!({"roadstead.dev/check": "true"});
+        let metadata = json!({"generateName": "roadstead-check-", "labels": marks, "annotations": marks});
         let mut object = json!({"apiVersion": api_version, "kind": kind, "metadata": metadata});
         if !spec.is_null() {
             object["spec"] = spec;

@@ -118,7 +118,6 @@ pub fn snapshot_sets(harness: &SuiteHarness) -> BoxFuture<'_, ()> {
 }
 
 async fn sets_of_attached_volumes(harness: &SuiteHarness) {
-    let cloud = &harness.cloud;
     let cluster = (harness.new_cluster)();
     let other = (harness.new_cluster)();
     let machine = start_machine(harness, cluster).await;

@@ -13,7 +13,7 @@ use fleet_model::backup::{ChangeAction, PlannedChange, RestorePreview, RestoreWa
 use super::confirm::{confirm, counted};
 use super::login::prompt_line;
 use crate::args::{OutputFormat, PreviewArgs};
-use crate::output::{print_result, print_stderr, sanitize};
+use crate::output::{format_bytes, print_result, print_stderr, sanitize};
 
 /// Maximum number of workloads that are named before a change. More would hide the warnings. A dry run names all.
 const MAX_SHOWN_WORKLOADS: usize = 20;
@@ -260,13 +260,13 @@ fn describe_volumes(preview: &RestorePreview) -> Option<String> {
         let time = volume
             .snapshot_time
             .map_or("a new snapshot".to_owned(), |time| format!("the snapshot of {time:.0}"));
-        let gib = volume.size_bytes as f64 / f64::from(1 << 30);
+        let size = format_bytes(volume.size_bytes);
         let cost = match (volume.hourly_cost, &preview.currency) {
             (Some(cost), Some(currency)) => format!("{cost:.4} {currency} an hour"),
             _ => "no charge from this fleet".to_owned(),
         };
         let caution = if volume.is_consistent { "" } else { " (not from one moment)" };
-        lines.push(sanitize(&format!("  {}: {gib:.1} GiB from {time}{caution}, {cost}", volume.claim)));
+        lines.push(sanitize(&format!("  {}: {size} from {time}{caution}, {cost}", volume.claim)));
     }
     Some(lines.join("\n"))
 }

@@ -10,7 +10,7 @@ use store_mvcc::StoreKey;
 use uuid::Uuid;
 
 use super::ledger::LedgerIndex;
-use super::volumes::{BIND_COMPLETED, CLAIMS, VOLUME_ID, VOLUMES, binding_of, is_cloud};
+use super::volumes::{BIND_COMPLETED, VOLUME_ID, VOLUMES, binding_of, is_cloud};
 use super::{Review, copy_field, document_at, documents, str_at};
 use crate::entries_of;
 
