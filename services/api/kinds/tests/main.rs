@@ -79,8 +79,8 @@ const NOT_FIELDS: &[&str] = &[
     // Fields of the custom resources of Crossplane and Kubeflow.
     "spec.forProvider spec.managementPolicies spec.runPolicy.suspend",
     // Fields of the ledger of cloud resources.
-    "created.id deleting claim createdAt isBlock isReady origin phase.created.id provider volumeId",
-    "resource.snapshot resource.snapshot.origin.reason resource.volume.sizeBytes resource.volume.zone",
+    "deleting claim createdAt isBlock isReady phase.created.id provider volumeId",
+    "resource.volume.sizeBytes resource.volume.zone",
     "consistency resource.snapshot.origin resource.snapshot.sizeBytes set set.id size",
     // Attributes of the spans of traces.
     "client.address k8s.node.name request_id url.path url.scheme",
