@@ -21,9 +21,11 @@ const CLASS: &str = "storageClassName";
 pub const IGNORE_DATA_SOURCE_ANNOTATION: &str = "disk.roadstead.dev/ignore-data-source";
 
 /// Marks a claim of the class `local-path` that gets a cloud volume, because it was waiting when its cluster got a pool.
+/// A claim's class cannot change, so the cloud driver provisions the claim instead of the local-path provisioner.
 pub const TAKEN_OVER_ANNOTATION: &str = "disk.roadstead.dev/replaces-local-path";
 
-pub(crate) const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
+/// The annotation of a claim that has been bound. Such a claim is `Lost` while it has no volume.
+pub const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
 
 /// The annotations that a claim gets while it is provisioned and bound.
 pub const BINDING_ANNOTATIONS: [&str; 6] = [
@@ -37,16 +39,22 @@ pub const BINDING_ANNOTATIONS: [&str; 6] = [
 
 /// The annotations that tell `cloud-controllers` which snapshot a claim gets.
 pub mod snapshot_source {
+    /// The ID of one of the cluster's snapshots.
     pub const FROM_SNAPSHOT: &str = "disk.roadstead.dev/from-snapshot";
+    /// In a fork, the ID of the source's volume.
     pub const COPY_OF: &str = "disk.roadstead.dev/copy-of";
+    /// The file system of the volume whose data the claim gets.
     pub const PREVIOUS_FS_TYPE: &str = "disk.roadstead.dev/fs-type";
+    /// The reclaim policy of that volume.
     pub const PREVIOUS_POLICY: &str = "disk.roadstead.dev/reclaim-policy";
+    /// The namespace of the version 5 UUID that is the claim's UID. Its name is one of the two IDs above.
     pub const NONCE: &str = "disk.roadstead.dev/restore-nonce";
     pub(super) const ALL: [&str; 5] = [FROM_SNAPSHOT, COPY_OF, PREVIOUS_FS_TYPE, PREVIOUS_POLICY, NONCE];
 }
 
+/// The name of the CSI driver of cloud volumes.
+pub const CLOUD_DRIVER: &str = "disk.roadstead.dev";
 const CLOUD_CLASS: &str = "cloud";
-const CLOUD_DRIVER: &str = "disk.roadstead.dev";
 const LOCAL_PATH_PROVISIONER: &str = "roadstead.dev/local-path";
 const NO_PROVISIONER: &str = "kubernetes.io/no-provisioner";
 

@@ -37,8 +37,9 @@ mod webhooks;
 mod work;
 
 pub use claims::{
-    BINDING_ANNOTATIONS, IGNORE_DATA_SOURCE_ANNOTATION, ORIGINAL_VOLUME_ANNOTATION, TAKEN_OVER_ANNOTATION,
-    original_fields, request_empty_volume, snapshot_source, unbind_claim,
+    BIND_COMPLETED, BINDING_ANNOTATIONS, CLOUD_DRIVER, IGNORE_DATA_SOURCE_ANNOTATION,
+    ORIGINAL_VOLUME_ANNOTATION, TAKEN_OVER_ANNOTATION, original_fields, request_empty_volume,
+    snapshot_source, unbind_claim,
 };
 pub use custom_work::{CUSTOM_WORK, CustomWork};
 pub use kind::{Consent, CopyKind, CopyRules};

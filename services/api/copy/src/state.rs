@@ -4,7 +4,7 @@ use api_machinery::Document;
 use api_machinery::json::text;
 use serde_json::Value;
 
-use crate::object::{api_group, is_built_in_group};
+use crate::object::{api_group, controller_uid, is_built_in_group};
 use crate::tokens::{is_automatic_token, is_join_token};
 
 /// The label of the VolumeSnapshots, and their contents, that mirror a cluster's automatic snapshots.
@@ -47,8 +47,7 @@ const CONTROL_PLANE_CONFIG_MAPS: [(&str, &str); 4] = [
 /// Returns true if a tool has written `object` from a manifest.
 pub fn is_declared(object: &Document) -> bool {
     // A controller can pass its owner's annotations on.
-    let is_controlled =
-        object.get_array("metadata.ownerReferences").iter().any(|owner| owner["controller"] == true);
+    let is_controlled = controller_uid(object).is_some();
 
     !is_controlled
         && (MANIFEST_ANNOTATIONS.iter().any(|key| object.annotation(key).is_some())

@@ -3,6 +3,7 @@
 
 use std::collections::HashSet;
 
+use api_copy::CLOUD_DRIVER;
 use api_copy::blocked::{BlockReason, Cause, Inventory, RESOURCES};
 use base_fair_cpu::pace;
 use store_mvcc::{EntryMap, StoreKey, StoredEntry, WriteOp};
@@ -10,14 +11,12 @@ use tenant_admission::pod_escape;
 
 use crate::{RestorePlan, entries_of, new_entry, parse_document, rules};
 
-/// A cluster installs this driver by itself, once a claim needs it.
-const CLOUD_DRIVER: &str = "disk.roadstead.dev";
-
 impl RestorePlan {
     /// Returns the inventory of the cluster that this plan makes of `current`. `confines_pods` is true if that cluster
     /// starts only the pods whose connections it can block.
     pub fn inventory(&self, current: &EntryMap, past: &EntryMap, confines_pods: bool) -> Inventory {
         let mut inventory = Inventory::default();
+        // A cluster installs this driver by itself, once a claim needs it.
         inventory.add_name("csidrivers", "", CLOUD_DRIVER);
 
         // No plan writes the control plane's own ConfigMaps, but a fork gets new ones.

@@ -17,7 +17,7 @@ use serde_json::Value;
 
 use self::webhooks::WebhookIndex;
 use self::workload::{Need, Workload};
-use crate::{Hold, is_reserved, is_token_secret};
+use crate::{BIND_COMPLETED, Hold, is_reserved, is_token_secret};
 
 const CLAIMS: &str = "persistentvolumeclaims";
 const VOLUMES: &str = "persistentvolumes";
@@ -168,7 +168,7 @@ impl Inventory {
                 let claim = Claim {
                     hold: Hold::of(object),
                     volume: object.get_str("spec.volumeName").unwrap_or_default().to_owned(),
-                    is_bound: object.annotation("pv.kubernetes.io/bind-completed").is_some(),
+                    is_bound: object.annotation(BIND_COMPLETED).is_some(),
                 };
                 self.claims.insert(name.clone(), claim);
             }

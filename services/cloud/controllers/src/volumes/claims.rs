@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use api_copy::IGNORE_DATA_SOURCE_ANNOTATION;
+use api_copy::{BIND_COMPLETED, IGNORE_DATA_SOURCE_ANNOTATION, TAKEN_OVER_ANNOTATION};
 use api_machinery::Document;
 use api_reconcile::EventText;
 use cloud_interface::{ClientToken, DesiredResource, ResourceState, VolumeSpec};
@@ -18,9 +18,6 @@ use crate::ledger::{LedgerEntry, LedgerPhase, LedgerResource, SnapshotReason};
 
 pub(super) const STORAGE_PROVISIONER: &str = "volume.kubernetes.io/storage-provisioner";
 pub(super) const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
-/// Marks a claim that got the class `local-path` by default, before the cluster's first pool. A claim's class cannot
-/// change, so this driver provisions it instead of the local-path provisioner.
-pub(super) const TAKEN_OVER: &str = "disk.roadstead.dev/replaces-local-path";
 
 const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 pub(super) const FS_TYPE: &str = "csi.storage.k8s.io/fstype";
@@ -101,7 +98,7 @@ impl VolumeController {
 
     /// Returns the claim's class, if it belongs to this driver. Any user who can create claims can set their annotations.
     pub(super) async fn class_of(&self, claim: &Document) -> Result<Option<Document>, StorageError> {
-        let is_taken_over = claim.annotation(TAKEN_OVER).is_some();
+        let is_taken_over = claim.annotation(TAKEN_OVER_ANNOTATION).is_some();
         let name = match claim.annotation("volume.beta.kubernetes.io/storage-class") {
             _ if is_taken_over => install::CLASS,
             Some(name) => name,
@@ -126,7 +123,7 @@ impl VolumeController {
         let has_populator =
             uses_data_source(claim) && !source_group.is_empty() && source_group != SNAPSHOT_GROUP;
         // The binder takes such a claim for Lost, and would not bind the new volume.
-        let is_lost = claim.annotation("pv.kubernetes.io/bind-completed").is_some();
+        let is_lost = claim.annotation(BIND_COMPLETED).is_some();
         if has_populator
             || is_lost
             || (selected.is_none() && str_at(&class, "volumeBindingMode") == "WaitForFirstConsumer")

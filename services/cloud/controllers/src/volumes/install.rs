@@ -5,10 +5,11 @@
 //! only its own machines, and would cost an empty cluster five watches. Imported classes are replaced as a whole,
 //! because marking each claim would race with the local-path provisioner.
 
+use api_copy::TAKEN_OVER_ANNOTATION;
 use api_machinery::{Document, Gvr, Status};
 use serde_json::{Value, json};
 
-use super::claims::{SELECTED_NODE, TAKEN_OVER, predates};
+use super::claims::{SELECTED_NODE, predates};
 use super::objects::{CLAIMS, CLASSES, SNAPSHOT_CLASSES, SNAPSHOT_GROUP, str_at};
 use super::{DRIVER, JobProgress, JobResult, VolumeController};
 use crate::pools::LABEL_POOL;
@@ -92,13 +93,13 @@ impl VolumeController {
         let mut metadata = json!({"name": CLASS, "annotations": {IS_DEFAULT: becomes_default.to_string()}});
         if replaces_local_path && has_imported_default {
             // This records the decision for a later attempt, which may find the imported class deleted.
-            metadata["annotations"][TAKEN_OVER] = json!("true");
+            metadata["annotations"][TAKEN_OVER_ANNOTATION] = json!("true");
         }
         let class = cloud_class(&metadata, "Delete");
         self.create(&CLASSES, "StorageClass", class).await?;
 
         let Some(class) = self.read(&CLASSES, "", CLASS).await? else { return Ok(()) };
-        let has_taken_over = is_default(&class) || class.annotation(TAKEN_OVER).is_some();
+        let has_taken_over = is_default(&class) || class.annotation(TAKEN_OVER_ANNOTATION).is_some();
         if !has_taken_over || str_at(&class, "provisioner") != DRIVER {
             return Ok(());
         }
@@ -109,8 +110,12 @@ impl VolumeController {
         {
             for claim in self.read_all(&CLAIMS).await? {
                 if waits_with_default_class(&claim) && predates(&claim, &class) {
-                    self.patch(&CLAIMS, &claim, json!({"metadata": {"annotations": {TAKEN_OVER: "true"}}}))
-                        .await?;
+                    self.patch(
+                        &CLAIMS,
+                        &claim,
+                        json!({"metadata": {"annotations": {TAKEN_OVER_ANNOTATION: "true"}}}),
+                    )
+                    .await?;
                 }
             }
             self.patch(&CLASSES, &previous, json!({"metadata": {"annotations": {IS_DEFAULT: "false"}}}))

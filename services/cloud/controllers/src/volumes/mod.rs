@@ -28,6 +28,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use api_copy::TAKEN_OVER_ANNOTATION;
+use api_copy::snapshot_source::{COPY_OF, FROM_SNAPSHOT};
 use api_machinery::{Gvr, Object, Status};
 use api_reconcile::WorkQueue;
 use base_backoff::ExponentialBackoff;
@@ -407,7 +409,7 @@ impl VolumeController {
             }
             let annotations = object.field("metadata.annotations").unwrap_or_default();
             if annotations[claims::STORAGE_PROVISIONER] == DRIVER
-                || [claims::TAKEN_OVER, restored::FROM_SNAPSHOT, restored::COPY_OF]
+                || [TAKEN_OVER_ANNOTATION, FROM_SNAPSHOT, COPY_OF]
                     .iter()
                     .any(|key| !annotations[key].is_null())
             {

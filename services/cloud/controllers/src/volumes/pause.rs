@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use api_helpers::write_pause::{PauseRequest, PauseStatus, REQUEST_ANNOTATION, STATUS_ANNOTATION};
+use api_helpers::write_pause::{MAX_PAUSE, PauseRequest, PauseStatus, REQUEST_ANNOTATION, STATUS_ANNOTATION};
 use api_machinery::Document;
 use rand::RngExt;
 use serde_json::json;
@@ -12,9 +12,6 @@ use tenant_client::PatchRequest;
 
 use super::{StorageError, VolumeController};
 use crate::runner::NODES;
-
-/// The time after which the node ends a pause by itself, even if its agent is killed.
-pub(super) const MAX_PAUSE: Duration = api_helpers::write_pause::MAX_PAUSE;
 
 /// Time for a node to respond. It takes at most 7 s to flush the volumes and freeze the pods.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -8,6 +8,8 @@
 //!
 //! A check of the claim's name alone would let a new namespace read the snapshots of an earlier one with that name.
 
+use api_copy::BIND_COMPLETED;
+use api_copy::snapshot_source::{COPY_OF, FROM_SNAPSHOT, NONCE, PREVIOUS_FS_TYPE, PREVIOUS_POLICY};
 use api_machinery::Document;
 use base_ids::ClusterId;
 use cloud_interface::{ClientToken, ResourceKind, VolumeSpec};
@@ -19,16 +21,6 @@ use super::resources::{fields_of, resting_spec};
 use super::snapshots::require_block_mode;
 use super::{JobProgress, JobResult, StorageError, VolumeController, VolumeKey};
 use crate::ledger::{LedgerEntry, LedgerPhase, LedgerResource};
-
-/// Claim annotation: the ID of one of the cluster's snapshots.
-pub(super) const FROM_SNAPSHOT: &str = "disk.roadstead.dev/from-snapshot";
-/// Claim annotation in a fork: the ID of the source's volume.
-pub(super) const COPY_OF: &str = "disk.roadstead.dev/copy-of";
-/// Claim annotation: the namespace of the version 5 UUID that is the claim's UID. Its name is one of the two IDs above.
-const NONCE: &str = "disk.roadstead.dev/restore-nonce";
-/// Claim annotations: the file system and the reclaim policy of the volume whose data it gets.
-const PREVIOUS_FS_TYPE: &str = "disk.roadstead.dev/fs-type";
-const PREVIOUS_POLICY: &str = "disk.roadstead.dev/reclaim-policy";
 
 /// The snapshot from which a claim's volume is filled.
 struct SnapshotSource {
@@ -49,7 +41,7 @@ pub fn is_being_restored(claim: &Document) -> bool {
 
     expected_uid.as_deref() == Some(claim.uid())
         && str_at(claim, "spec.volumeName").strip_prefix("pvc-") == Some(claim.uid())
-        && claim.annotation("pv.kubernetes.io/bind-completed").is_none()
+        && claim.annotation(BIND_COMPLETED).is_none()
         && !claim.is_deleting()
 }
 

@@ -3,12 +3,11 @@
 //! Upstream has no such rules. They apply only to the objects with an annotation of `api-copy`, and only keep stored
 //! values, so they allow no change that validation or admission would refuse.
 
-use api_copy::{DeletionPolicy, RETAINED_ANNOTATION, original_fields};
+use api_copy::{BIND_COMPLETED, DeletionPolicy, RETAINED_ANNOTATION, original_fields};
 use api_machinery::Document;
 use api_machinery::json::text;
 use serde_json::Value;
 
-const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
 const MANAGED_FIELDS: &str = "metadata.managedFields";
 
 /// Ignores the fields in which an update of a claim asks for the value from before the copy.

@@ -3,14 +3,14 @@
 //! The manifests of the past state must still apply afterward. So a claim records the immutable fields that it cannot keep,
 //! such as the name of its volume, and the API server also accepts their original values.
 
-use api_copy::{Hold, request_empty_volume, unbind_claim};
+use api_copy::{BIND_COMPLETED, Hold, request_empty_volume, unbind_claim};
 use api_machinery::{Document, Quantity};
 use serde_json::json;
 use store_mvcc::StoreKey;
 use uuid::Uuid;
 
 use super::ledger::LedgerIndex;
-use super::volumes::{BIND_COMPLETED, VOLUME_ID, VOLUMES, binding_of, is_cloud};
+use super::volumes::{VOLUME_ID, VOLUMES, binding_of, is_cloud};
 use super::{Review, copy_field, document_at, documents, str_at};
 use crate::entries_of;
 

@@ -7,6 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
+use api_copy::BIND_COMPLETED;
 use api_copy::snapshot_source::{COPY_OF, FROM_SNAPSHOT, NONCE, PREVIOUS_FS_TYPE, PREVIOUS_POLICY};
 use api_machinery::Document;
 use api_machinery::json::text;
@@ -16,9 +17,7 @@ use uuid::Uuid;
 
 use super::ledger::{LedgerIndex, created_entries, handed_over_ids};
 use super::snapshot_sets::{PlannedVolume, SnapshotChooser, SnapshotError};
-use super::volumes::{
-    BIND_COMPLETED, CLAIMS, RECLAIM_POLICY, VOLUME_ID, VOLUMES, binding_of, claim_key_of, is_cloud,
-};
+use super::volumes::{CLAIMS, RECLAIM_POLICY, VOLUME_ID, VOLUMES, binding_of, claim_key_of, is_cloud};
 use super::{Review, document_at, documents, str_at};
 use crate::warnings::{WarningReason, WarningSet};
 use crate::{RestorePlan, entries_of, rules};

@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeMap, HashSet};
 
-use api_copy::IGNORE_DATA_SOURCE_ANNOTATION;
+use api_copy::{BIND_COMPLETED, CLOUD_DRIVER, IGNORE_DATA_SOURCE_ANNOTATION};
 use api_machinery::Document;
 use serde_json::Value;
 use store_mvcc::StoreKey;
@@ -24,11 +24,9 @@ pub(super) const VOLUMES: &str = "persistentvolumes";
 const SNAPSHOTS: &str = "snapshot.storage.k8s.io/volumesnapshots";
 pub(super) const SNAPSHOT_CONTENTS: &str = "snapshot.storage.k8s.io/volumesnapshotcontents";
 
-pub(super) const CLOUD_DRIVER: &str = "disk.roadstead.dev";
 /// Volume annotation: the node that holds the directory of a `local-path` volume.
 const NODE: &str = "roadstead.dev/node";
 pub(super) const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
-pub(super) const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
 
 /// The path of the provider's ID in a PersistentVolume.
 pub(super) const VOLUME_ID: &str = "spec.csi.volumeHandle";

@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use api_helpers::write_pause::MAX_PAUSE;
 use api_machinery::truncate_text;
 use cloud_interface::{CloudError, ResourceState, SnapshotSetMember, SnapshotSetSpec};
 use futures::future::join_all;
@@ -14,7 +15,6 @@ use super::plan::SnapshotRequest;
 use super::retries::{OpenSet, key_of, reason_of, set_id};
 use super::{desired_snapshot, volume_of};
 use crate::ledger::{LedgerEntry, LedgerResource, SetConsistency, SnapshotReason};
-use crate::volumes::pause::MAX_PAUSE;
 use crate::volumes::resources::{display_name, fields_of};
 use crate::volumes::{JobProgress, JobResult, StorageError, VolumeController};
 

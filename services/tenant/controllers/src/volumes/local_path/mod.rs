@@ -13,7 +13,7 @@ mod tests;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use api_copy::IGNORE_DATA_SOURCE_ANNOTATION;
+use api_copy::{IGNORE_DATA_SOURCE_ANNOTATION, TAKEN_OVER_ANNOTATION};
 use api_machinery::Object;
 use api_reconcile::{ReconcileAction, ReconcilePlan};
 use serde_json::{Value, json};
@@ -35,8 +35,6 @@ pub(crate) const STORAGE_CLASS: &str = "local-path";
 const NODE_ANNOTATION: &str = "roadstead.dev/node";
 const ROOT: &str = "/var/lib/roadstead/local-path";
 const HOSTNAME: &str = "kubernetes.io/hostname";
-/// Claim annotation, set by the cloud controllers: the claim gets a cloud volume, because its class was only the default.
-const TAKEN_OVER: &str = "disk.roadstead.dev/replaces-local-path";
 
 #[derive(Default)]
 pub struct LocalPathProvisioner {
@@ -139,7 +137,7 @@ fn provision(cache: &InformerCache, mut claim: ObjectDraft<'_>) -> Vec<Reconcile
         return Vec::new();
     };
     if claim.annotation(STORAGE_PROVISIONER) != Some(PROVISIONER)
-        || claim.annotation(TAKEN_OVER).is_some()
+        || claim.annotation(TAKEN_OVER_ANNOTATION).is_some()
         || cache.get(res::VOLUMES, "", &name).is_some()
     {
         return Vec::new();
