@@ -165,6 +165,7 @@ fn check_webhook_gate(fleet: &TestFleet, kubeconfig: &Path) -> Result<()> {
             "rules": [{"apiGroups": [""], "apiVersions": ["v1"], "operations": ["CREATE"], "resources": ["pods"]}],
         }],
     });
+
     let file = fleet.data().join("shop.json");
     let server = workload("Deployment", "shop", "injector");
     let service = object("v1", "Service", "shop", "injector", service);

@@ -17,7 +17,8 @@ const ORIGINAL_SPEC_ANNOTATION: &str = "disk.roadstead.dev/original-spec";
 const CHANGEABLE_FIELDS: [&str; 4] = ["dataSource", "dataSourceRef", "selector", CLASS];
 const CLASS: &str = "storageClassName";
 
-/// A claim with this annotation gets an empty cloud or `local-path` volume, although it has a data source. The value is `true`.
+/// A claim with this annotation gets an empty cloud or `local-path` volume, although it has a data source.
+/// The value is `true`.
 pub const IGNORE_DATA_SOURCE_ANNOTATION: &str = "disk.roadstead.dev/ignore-data-source";
 
 /// Marks a claim of the class `local-path` that gets a cloud volume, because it was waiting when its cluster got a pool.

@@ -1,4 +1,4 @@
-//! Tells the kind of an object, finds the spec of a workload's pods, and reads and edits metadata.
+//! Identifies the kind of an object, finds the spec of a workload's pods, and reads and edits metadata.
 
 use api_machinery::Document;
 use api_machinery::json::text;

@@ -1,4 +1,4 @@
-//! Tells a cluster's runtime state, which no copy includes, from the objects that its users have declared.
+//! Distinguishes a cluster's runtime state, which no copy includes, from the objects that its users have declared.
 
 use api_machinery::Document;
 use api_machinery::json::text;

@@ -1,4 +1,4 @@
-//! Tells the Secrets that hold a cluster's own tokens apart, and gives the hand-written ones a new token.
+//! Identifies the Secrets that hold a cluster's own tokens, and gives the hand-written ones a new token.
 
 use api_machinery::Document;
 

@@ -33,7 +33,7 @@ pub struct PauseRequest {
     pub token: String,
     /// The UIDs of the pods.
     pub pods: BTreeSet<String>,
-    /// True once the controller does not need the pause anymore.
+    /// True once the controller has finished with the pause.
     pub end: bool,
 }
 

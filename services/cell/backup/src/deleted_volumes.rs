@@ -12,7 +12,7 @@ use tenant_restore::{DeletedVolumeSearch, OtherPoint, SnapshotError};
 use crate::jobs::Job;
 use crate::{BackupService, RestoreError};
 
-/// The place of a state in its cluster's backup.
+/// The position of a state in its cluster's backup.
 #[derive(Clone, Copy)]
 pub(crate) struct LogPosition {
     generation: u64,

@@ -18,8 +18,10 @@ use crate::read::list_latest;
 
 /// A claim needs seven rounds. The others are for conflicts, and for controllers that are busy with a large copy.
 const MAX_ROUNDS: u32 = 60;
-/// The rounds end after this many in which the target has refused every request.
+/// The rounds end after this many in which the target has refused every request. A refusal that lasts for ten seconds
+/// is unlikely to end by itself.
 const MAX_REFUSED_ROUNDS: u32 = 10;
+/// Lets the target's controllers follow the writes of a round.
 const ROUND_DELAY: Duration = Duration::from_secs(1);
 
 /// The state after the last round.

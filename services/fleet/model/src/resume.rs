@@ -1,4 +1,4 @@
-//! The request that resumes what a fork, a restore, an undelete or an import has held back, and its report.
+//! The request that lifts the holds of a fork, a restore, an undelete or an import, and its report.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;

@@ -49,7 +49,8 @@ pub struct UndoPlan {
     /// The API version of `body`.
     pub api_version: String,
     /// The options of a DELETE for a creation, a JSON merge patch for an update, and an object for a deletion, which lacks
-    /// its kind if that is a custom one. The first two fail if the object has been replaced, and the patch also if it has changed.
+    /// its kind if that is a custom one. The first two fail if the object has been replaced, and the patch also
+    /// if it has changed.
     pub body: Value,
 }
 

@@ -196,7 +196,7 @@ impl Inventory {
     }
 
     /// Records that the target will get nodes whose names are not known yet.
-    pub fn has_nodes(&mut self) {
+    pub fn expect_nodes(&mut self) {
         self.has_nodes = true;
     }
 

@@ -95,8 +95,8 @@ impl Workload {
         let holds = holds(object, spec);
         let replicas = object.get_i64("spec.replicas").unwrap_or(1);
         let is_held = object.label(SUSPENDED_LABEL).is_some() || Hold::of(object) == Some(Hold::Gated);
-        let is_wanted = is_active(object) || (is_held && !object.is_deleting());
-        let is_due = is_wanted && replicas > 0 && !has_finished(object) && !is_replica && !is_running;
+        let is_desired = is_active(object) || (is_held && !object.is_deleting());
+        let is_due = is_desired && replicas > 0 && !has_finished(object) && !is_replica && !is_running;
 
         let templates = object.get_array("spec.volumeClaimTemplates").iter();
         let templates: Vec<&str> = templates.map(|template| str_at(template, "metadata.name")).collect();

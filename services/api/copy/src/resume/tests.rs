@@ -178,6 +178,7 @@ fn gated_pods_are_deleted_when_their_controller_cannot_create_them_again() {
     };
     let revision = derived("ControllerRevision", "revision", "data.spec.template.spec.schedulingGates");
     let pod = derived("Pod", "pod", "spec.schedulingGates");
+
     let observed = |mut set: Document, generation: i64| {
         set.set("status.observedGeneration", generation);
         set

@@ -18,8 +18,8 @@ use crate::marks::{
 use crate::object::{LABELS, built_in_kind, controller_uid, pod_spec_path, remove_key};
 use crate::work::{has_finished, is_active};
 
-/// A CronJob is resumed if its `lastScheduleTime` is younger than this. The caller's next attempt, which has a later time,
-/// then need not set it again. Schedules have whole minutes, so no time lies between such a time of the source and now.
+/// A CronJob is resumed if its `lastScheduleTime` is younger than this, so the caller's next attempt need not set the
+/// field again. Schedules have whole minutes, so a CronJob that the source has started this recently has missed no run.
 const MAX_SKIP_AGE_SECONDS: i64 = 30;
 
 impl ResumePlan {

@@ -29,7 +29,7 @@ impl ForkPools {
         let planned = tenant_restore::plan_pools(plan, past, &templates, request.nodes);
 
         if request.nodes > Some(0) {
-            inventory.has_nodes();
+            inventory.expect_nodes();
         }
         for (key, message) in planned.unschedulable {
             let (namespace, name) = key.name.split_once('/').unwrap_or_default();

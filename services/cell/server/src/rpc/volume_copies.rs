@@ -67,7 +67,7 @@ fn snapshot_progress(
             continue;
         };
 
-        // The fork's preview has already judged an earlier snapshot that it chose.
+        // The fork's preview has already validated an earlier snapshot that it chose.
         let needs_one_moment = copy.snapshot_token.is_some() && !copy.allow_inconsistent;
         if let Some(record) = set.record()
             && needs_one_moment

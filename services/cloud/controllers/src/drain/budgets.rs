@@ -23,7 +23,7 @@ pub struct BlockingBudgets {
     pub without_replacements: BTreeSet<String>,
 }
 
-/// The places to which evicted pods can move.
+/// The destinations of evicted pods.
 pub(crate) struct RemainingCapacity {
     pub nodes: Vec<NodeView>,
     /// True if the autoscaler may add a machine for them.

@@ -22,7 +22,7 @@ const LABEL_TYPE: &str = "node.kubernetes.io/instance-type";
 const LABEL_ZONE: &str = "topology.kubernetes.io/zone";
 const LABEL_HOSTNAME: &str = "kubernetes.io/hostname";
 
-/// The labels that only a Node of the source tells, each with the value to assume without one.
+/// The labels that are known only from a Node of the source, each with the value to assume without one.
 const OBSERVED_LABELS: [(&str, &str); 6] = [
     ("kubernetes.io/os", "linux"),
     ("beta.kubernetes.io/os", "linux"),

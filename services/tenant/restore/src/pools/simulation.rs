@@ -1,4 +1,4 @@
-//! Schedules a fork's pods on imagined machines, and adds a machine for each pod that fits on none.
+//! Schedules a fork's pods on simulated machines, and adds a machine for each pod that fits on none.
 //!
 //! The zone of a volume is that of the first pod that mounts it. Later pods with that volume must run there too.
 

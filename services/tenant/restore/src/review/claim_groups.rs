@@ -25,8 +25,8 @@ const WORKLOADS: [&str; 7] = [
 /// Divides the claims of `state` into groups, and returns them as `namespace/name`.
 ///
 /// A group has the claims of one pod, joined transitively. So it has those of a template or a StatefulSet ordinal, whose
-/// pod may be missing while another one mounts only some of them. A claim that many nodes can mount is alone: its users do not expect it to
-/// agree with their other volumes.
+/// pod may be missing while another one mounts only some of them. A claim that many nodes can mount forms its own
+/// group, because its users do not expect it to agree with their other volumes.
 pub(super) fn claim_groups(state: &EntryMap) -> Vec<Vec<String>> {
     let claims: Vec<(&str, bool)> =
         documents(entries_of(state, CLAIMS)).map(|(key, claim)| (&*key.name, is_shared(&claim))).collect();

@@ -94,16 +94,16 @@ fn outcome(plan: &RestorePlan) -> String {
         plan.volumes.iter().flat_map(|volume| &volume.snapshot).all(|snapshot| snapshot.is_consistent);
     assert_eq!(warnings(plan).contains("SnapshotsInconsistent"), !is_consistent);
 
-    let mut words = snapshot_ids(&plan.volumes);
+    let mut summary = snapshot_ids(&plan.volumes);
     for (reason, word) in [
         ("SnapshotsInconsistent", "inconsistent"),
         ("NewerSnapshotsSkipped", "older"),
         ("VolumeDeletionCanceled", "kept"),
         ("VolumeNotFromOneMoment", "held"),
     ] {
-        words.extend(warnings(plan).contains(reason).then_some(word));
+        summary.extend(warnings(plan).contains(reason).then_some(word));
     }
-    words.join(" ")
+    summary.join(" ")
 }
 
 fn fork_plan(source: &EntryMap, past: &EntryMap, deleted: &BTreeSet<String>, allows: bool) -> RestorePlan {

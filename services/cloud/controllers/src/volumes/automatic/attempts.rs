@@ -31,6 +31,7 @@ const MAX_CONCURRENT_CALLS: usize = 16;
 const MAX_CAUSE_BYTES: usize = 400;
 
 /// The time for which a scheduled set without writers waits for some members, while the others are fixed.
+/// The limit keeps one failing volume from leaving the others without snapshots.
 const MAX_MEMBER_DELAY: Duration = Duration::from_secs(30 * 60);
 
 /// A member whose snapshot is missing, or can still change.
