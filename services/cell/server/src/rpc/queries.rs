@@ -82,7 +82,7 @@ pub(crate) async fn handle(service: &CellService, request: &QueryClusterRequest)
         }
         fleet_model::cluster_status::SeparateSnapshotSetsQuery::NAME => {
             respond(json, |_: fleet_model::cluster_status::SeparateSnapshotSetsQuery| {
-                std::future::ready(super::problems::separate_snapshot_sets(service, id))
+                std::future::ready(crate::rpc::problems::separate_snapshot_sets(service, id))
             })
             .await
         }
@@ -111,7 +111,7 @@ pub(crate) async fn handle(service: &CellService, request: &QueryClusterRequest)
             .await
         }
         fleet_model::resume::ResumeQuery::NAME => {
-            respond(json, |query| super::resume::handle(service, id, query)).await
+            respond(json, |query| crate::rpc::resume::handle(service, id, query)).await
         }
         fleet_model::key_rotation::KeysQuery::NAME => {
             respond(json, |query| key_rotation::handle(service, id, query)).await

@@ -74,7 +74,7 @@ pub(super) async fn record_response(hook: &ParsedWebhook, lookup: &dyn ClusterLo
             Ok(()) => return,
             Err(status) if status.is_conflict() => {}
             Err(status) => {
-                tracing::info!(webhook = %hook.name, error = %status, "failed to record a webhook's first response");
+                tracing::info!(webhook = %hook.name, reason = %status.message, "failed to record a webhook's first response");
                 return;
             }
         }

@@ -119,7 +119,7 @@ impl VolumeController {
                 (SetConsistency::Separate, truncate_text(&cause, MAX_CAUSE_BYTES).into_owned())
             }
             Ok(AttemptOutcome::NotOneMoment { cause, .. }) => {
-                tracing::info!(cluster = %self.context.cluster, set = %id, %cause, "failed to take a snapshot set at one moment; will retry");
+                tracing::info!(cluster = %self.context.cluster, set = %id, reason = %cause.as_str(), "failed to take a snapshot set at one moment; will retry");
                 self.abandon_set(members, open.may_exist).await?;
                 return Ok(JobProgress::Waiting);
             }
