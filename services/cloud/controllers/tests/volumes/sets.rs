@@ -129,7 +129,66 @@ async fn a_schedule_uses_the_best_method_and_names_the_cause_of_a_separate_set()
         let reported = cluster.control.separate_snapshot_sets().unwrap();
         assert_eq!(reported.len(), usize::from(expected_cause.is_some()), "{reported:?}");
         assert!(reported.iter().all(|(_, cause)| cause.contains(expected_cause.unwrap())), "{reported:?}");
+        assert_eq!(failure_reason(&cluster, "data") == "SnapshotsInconsistent", expected_cause.is_some());
     }
+}
+
+/// Makes the provider refuse the next `count` single snapshots.
+fn refuse_snapshots(cluster: &TestCluster, count: usize) {
+    for _ in 0..count {
+        cluster.cloud.fail(ProviderCall::EnsureResource, CloudError::Unsupported("written to".to_owned()));
+    }
+}
+
+fn recorded_members(cluster: &TestCluster) -> Vec<LedgerEntry> {
+    cluster.ledger.entries.lock().values().filter(|entry| entry.snapshot_set().is_some()).cloned().collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_refused_set_is_reported_backs_off_and_leaves_nothing_for_a_purge_to_wait_for() {
+    let cluster = with_claims().await;
+    cluster.cloud.offer_snapshot_sets(false);
+    run_agent(&cluster, PauseState::Completed);
+    start_pod(&cluster).await;
+    // Without a backoff, the attempts would use these up.
+    refuse_snapshots(&cluster, 16);
+    cluster.desired.send_modify(|desired| desired.volume_snapshots.pause_writes = Some(false));
+    schedule(&cluster, YEAR_SECONDS);
+
+    for seconds in [60, 240] {
+        run_for(&cluster, seconds).await;
+        let reported = cluster.control.separate_snapshot_sets().unwrap();
+        assert_eq!(reported.len(), 1, "{reported:?}");
+        assert!(
+            reported[0].1.contains("written to") && reported[0].1.contains("pause_writes"),
+            "{reported:?}"
+        );
+        assert_eq!(failure_reason(&cluster, "data"), "Unsupported");
+        assert_eq!(recorded_members(&cluster).len(), 0);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_refused_single_snapshot_is_taken_in_a_pause_and_has_its_time() {
+    let cluster = with_machine().await;
+    bound_claim(&cluster, "data").await;
+    start_pod(&cluster).await;
+    run_agent(&cluster, PauseState::Completed);
+    refuse_snapshots(&cluster, 1);
+    cluster.api.clear_writes();
+    schedule(&cluster, YEAR_SECONDS);
+    run_for(&cluster, 60).await;
+
+    let writes = cluster.api.writes();
+    assert_eq!(writes.iter().filter(|write| write.starts_with("patch nodes ")).count(), 2, "{writes:?}");
+    let members = recorded_members(&cluster);
+    let sets = recorded_sets(&members);
+    let actual: Vec<_> = sets.iter().map(|set| (set.is_usable(), set.consistency())).collect();
+    assert_eq!(actual, [(true, Some(OneMoment))]);
+
+    // The node confirms the pause some time after the refusal, and the provider responds at once.
+    let cloud_controllers::LedgerPhase::Created { at, .. } = &members[0].phase else { panic!("{members:?}") };
+    assert_eq!(members[0].created_at, *at);
 }
 
 #[tokio::test(start_paused = true)]

@@ -27,7 +27,7 @@ struct NewResource {
 impl VolumeStore {
     pub(super) fn create(&self, spec: &ResourceSpec, id: String) -> Result<StorageRecord> {
         let new = self.prepare(spec, id, None)?;
-        self.create_together(vec![new], CloudError::Unavailable)?.pop().context("nothing was created")
+        self.create_together(vec![new])?.pop().context("nothing was created")
     }
 
     pub(super) fn ensure_set(&self, spec: &SnapshotSetSpec) -> Result<Vec<CloudResource>> {
@@ -49,8 +49,7 @@ impl VolumeStore {
             let prepare =
                 |(member, id): (ResourceSpec, String)| self.prepare(&member, id, Some(&spec.set_token));
             let members = missing.into_iter().map(prepare).collect::<Result<Vec<_>>>()?;
-            // The caller can pause the pod that writes to a raw block device.
-            records = self.create_together(members, CloudError::Unsupported)?;
+            records = self.create_together(members)?;
         }
 
         let is_whole = records.len() == spec.members.len()
@@ -104,18 +103,13 @@ impl VolumeStore {
         Ok(NewResource { record, source: source.map(|(_, _, source)| source.to_owned()) })
     }
 
-    /// Creates all of `resources`, which have one kind and cluster, or none. Their data is from one moment. `on_write`
-    /// makes the error for a source that was written to during the copy.
-    fn create_together(
-        &self,
-        mut resources: Vec<NewResource>,
-        on_write: fn(String) -> CloudError,
-    ) -> Result<Vec<StorageRecord>> {
+    /// Creates all of `resources`, which have one kind and cluster, or none. Their data is from one moment.
+    fn create_together(&self, mut resources: Vec<NewResource>) -> Result<Vec<StorageRecord>> {
         let Some(first) = resources.first() else { return Ok(Vec::new()) };
         let _span = tracing::info_span!("create_storage", cluster = %first.record.resource.cluster).entered();
         self.require_room(first.record.resource.kind, resources.len())?;
 
-        let created = self.fill(&resources, on_write).and_then(|()| self.commit(&mut resources));
+        let created = self.fill(&resources).and_then(|()| self.commit(&mut resources));
         // A partial copy may have filled the host's disk. Every source is thawed, even if a removal fails.
         if let Err(error) = created {
             let discard = |new: &NewResource| self.discard(&self.dir.join(&new.record.resource.id));
@@ -138,7 +132,7 @@ impl VolumeStore {
     }
 
     /// Creates the data file of each resource, empty or as a copy of that of its source.
-    fn fill(&self, resources: &[NewResource], on_write: fn(String) -> CloudError) -> Result<()> {
+    fn fill(&self, resources: &[NewResource]) -> Result<()> {
         let mut copies = Vec::new();
         let mut markers = Vec::new();
         for NewResource { record, source } in resources {
@@ -164,8 +158,10 @@ impl VolumeStore {
             base_files::remove_if_present(marker)?;
         }
 
-        let reason = "a volume was written to during the copy, and has no mounted file system to freeze";
-        ensure!(is_from_one_moment, on_write(reason.to_owned()));
+        // The caller can pause the pod that writes to a raw block device.
+        let reason =
+            "a raw block volume was written to during the copy, so its pod must be paused or stopped";
+        ensure!(is_from_one_moment, CloudError::Unsupported(reason.to_owned()));
         Ok(())
     }
 

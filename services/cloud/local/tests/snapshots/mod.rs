@@ -136,7 +136,7 @@ async fn a_snapshot_shows_one_moment_and_never_leaves_its_volume_frozen() {
     let mut writer = spawn(RAW_WRITER, [&device, &mount_point, &raw_progress]);
     writes_after(&raw_progress, 0).await;
     let refusal = local.ensure_resource(&request(cluster, "raw", of_volume())).await.unwrap_err();
-    assert_matches!(&refusal, CloudError::Unavailable(text) if text.contains("written to"), "{refusal}");
+    assert_matches!(&refusal, CloudError::Unsupported(text) if text.contains("written to"), "{refusal}");
     assert_eq!(std::fs::read_dir(&store).unwrap().count(), 1);
     writer.kill().await.unwrap();
 

@@ -3,6 +3,7 @@
 //! Volumes without a writer need only a check that none appears. Others are snapshotted together by the provider, or
 //! while their pods are paused. The proof of either is only in this leader's memory until every member has the result,
 //! so the plan deletes each pending set that is not open here. A retry is a new set with new snapshots.
+//! A single volume takes this path only after the provider has refused its snapshot.
 
 use std::time::Duration;
 
@@ -62,6 +63,17 @@ fn new_writer() -> AttemptOutcome {
     disturbed("a pod started while the snapshots were taken; try again when the pods have settled")
 }
 
+fn set_consistency(members: &mut [LedgerEntry], consistency: SetConsistency, cause: &str) {
+    for member in members {
+        if let LedgerResource::Snapshot { origin: Some(origin), .. } = &mut member.resource
+            && let Some(set) = &mut origin.set
+        {
+            set.consistency = consistency;
+            cause.clone_into(&mut set.cause);
+        }
+    }
+}
+
 impl VolumeController {
     /// Records all members of a new set, if the limits allow all of them.
     pub(super) async fn open_set(
@@ -113,6 +125,12 @@ impl VolumeController {
                 self.set_attempts.open.insert(id, open);
                 return result;
             }
+            // One snapshot is from one moment, if the provider takes it at all.
+            Ok(AttemptOutcome::NotOneMoment { is_worth_retrying, .. })
+                if members.len() == 1 && (is_last || !is_worth_retrying) =>
+            {
+                (SetConsistency::OneMoment, String::new())
+            }
             Ok(AttemptOutcome::NotOneMoment { cause, is_worth_retrying })
                 if is_last || !is_worth_retrying =>
             {
@@ -129,16 +147,31 @@ impl VolumeController {
             }
         };
 
-        for member in members.iter_mut() {
-            if let LedgerResource::Snapshot { origin: Some(origin), .. } = &mut member.resource
-                && let Some(set) = &mut origin.set
-            {
-                set.consistency = consistency;
-                set.cause.clone_from(&cause);
-            }
+        if !open.may_exist {
+            self.date_members(members);
         }
+        set_consistency(members, consistency, &cause);
         self.record_members(members).await?;
         Ok(JobProgress::Done)
+    }
+
+    /// Gives the members the time of their data, which the next calls fix. A refused call can take many seconds.
+    fn date_members(&self, members: &mut [LedgerEntry]) {
+        let now = self.context.now();
+        for member in members {
+            member.created_at = now;
+        }
+    }
+
+    /// Pauses the pod of a single volume whose snapshot the provider has refused.
+    pub(super) async fn retake_in_pause(
+        &mut self,
+        request: &SnapshotRequest,
+        members: &mut [LedgerEntry],
+    ) -> JobResult {
+        set_consistency(members, SetConsistency::Pending, "");
+        self.open_set(request, members).await?;
+        self.finish_set(members).await
     }
 
     async fn record_members(&self, members: &[LedgerEntry]) -> Result<(), StorageError> {
@@ -176,7 +209,7 @@ impl VolumeController {
         }
 
         let mut refusal = None;
-        if capabilities.snapshot_sets {
+        if capabilities.snapshot_sets && members.len() > 1 {
             let is_repeated = std::mem::replace(&mut open.may_exist, true);
             match self.snapshot_together(members).await {
                 Ok(()) => return Ok(AttemptOutcome::OneMoment),
@@ -309,6 +342,7 @@ impl VolumeController {
         };
 
         self.set_attempts.record_pause(members);
+        self.date_members(members);
 
         // The pod waits, so nothing but the provider's calls happens until the pause has ended.
         open.may_exist = true;

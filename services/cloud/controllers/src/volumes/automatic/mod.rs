@@ -21,6 +21,7 @@ use cloud_interface::{ClientToken, DesiredResource, ResourceState};
 use rand::RngExt;
 
 use self::plan::{Candidate, PlanInputs, SetAction, SnapshotRequest};
+use self::retries::REFUSED;
 pub(super) use self::retries::SetAttempts;
 use super::claims::FILE_SYSTEMS;
 use super::objects::{CLAIMS, NAMESPACES, SNAPSHOT_FAILED_CONDITION, VOLUMES, str_at};
@@ -54,6 +55,10 @@ fn combine(outcome: &mut JobResult, result: JobResult) {
     }
 }
 
+fn is_refusal(result: &JobResult) -> bool {
+    result.as_ref().is_err_and(|error| error.reason == REFUSED)
+}
+
 impl VolumeController {
     pub(super) async fn sync_automatic_snapshots(&mut self) -> JobResult {
         let desired = self.context.desired();
@@ -84,6 +89,9 @@ impl VolumeController {
         let mut outcome = Ok(JobProgress::Done);
         for action in plan::plan_recorded(&inputs) {
             let result = match action {
+                SetAction::Finish(members) if self.waits_for_retry(&retries::key_of(&members)) => {
+                    Ok(JobProgress::Waiting)
+                }
                 SetAction::Finish(mut members) => {
                     let result = self.finish_set(&mut members).await;
                     self.report_set(&members, result).await
@@ -110,7 +118,10 @@ impl VolumeController {
         }
 
         let entries = self.storage_entries();
-        let separate_sets = plan::separate_sets(&PlanInputs { entries: &entries, ..inputs });
+        let mut separate_sets = plan::separate_sets(&PlanInputs { entries: &entries, ..inputs });
+        let failing_sets = self.set_attempts.failing_sets(&scheduled_claims);
+        separate_sets.retain(|(claim, _)| failing_sets.iter().all(|(other, _)| other != claim));
+        separate_sets.extend(failing_sets);
         self.context.state.lock().separate_snapshot_sets = separate_sets;
 
         let has_automatic = entries.iter().any(|entry| entry.snapshot_origin().is_some());
@@ -198,7 +209,12 @@ impl VolumeController {
         {
             return self.report_set(&members, Err(error)).await;
         }
-        let result = self.finish_set(&mut members).await;
+        let mut result = self.finish_set(&mut members).await;
+
+        let may_pause = self.context.desired.borrow().volume_snapshots.may_pause_writes();
+        if size == 1 && may_pause && is_refusal(&result) {
+            result = self.retake_in_pause(request, &mut members).await;
+        }
         self.report_set(&members, result).await
     }
 
@@ -212,6 +228,8 @@ impl VolumeController {
             return Ok(JobProgress::Waiting);
         }
 
+        let is_scheduled = retries::reason_of(members) == SnapshotReason::Scheduled;
+        let mut refusal = None;
         let mut outcome = Ok(JobProgress::Done);
         for member in members.iter() {
             if member.snapshot_origin().is_some_and(|origin| origin.is_ready) {
@@ -232,9 +250,23 @@ impl VolumeController {
                     self.delete_members(members).await?;
                     return Err(StorageError::new("SnapshotFailed", error.message));
                 }
+                // Nothing exists, so no deletion has to wait for it. A fork reads the cause from its members.
+                Err(error) if error.reason == REFUSED && is_scheduled && member.id().is_none() => {
+                    if self.entry(&member.token).is_some() {
+                        self.context.discard(&member.token).await?;
+                    }
+                    refusal = Some(error);
+                    continue;
+                }
                 Err(error) => Err(error),
             };
             combine(&mut outcome, result);
+        }
+
+        // The next set may be able to pause the pod.
+        if let Some(error) = refusal {
+            self.delete_members(members).await?;
+            return Err(error);
         }
 
         if matches!(outcome, Ok(JobProgress::Done)) {
@@ -359,10 +391,32 @@ impl VolumeController {
         }
     }
 
-    /// Shows `result` on the claims of all members, and returns it.
-    async fn report_set(&self, members: &[LedgerEntry], result: JobResult) -> JobResult {
+    /// Shows `result` on the claims of all members and in the cluster's health, and returns it. Delays the next attempt
+    /// after a refusal.
+    async fn report_set(&mut self, members: &[LedgerEntry], mut result: JobResult) -> JobResult {
+        let is_delayed =
+            self.context.clock.monotonic() < self.set_attempts.retry_time(&retries::key_of(members));
+        if is_refusal(&result) && !is_delayed {
+            self.set_attempts.record_failure(members, self.context.clock.monotonic());
+        }
+
+        let mut separate: Option<JobResult> = None;
+        if retries::reason_of(members) == SnapshotReason::Scheduled {
+            let set = members.iter().find_map(LedgerEntry::snapshot_set);
+            if let Some(set) = set.filter(|set| set.consistency == SetConsistency::Separate) {
+                match &mut result {
+                    Ok(_) => {
+                        let message = format!("the snapshot set is not from one moment: {}", set.cause);
+                        separate = Some(Err(StorageError::new("SnapshotsInconsistent", message)));
+                    }
+                    Err(error) => error.message = format!("{}; {}", set.cause, error.message),
+                }
+            }
+            self.set_attempts.record_result(members, &result);
+        }
+
         for member in members {
-            self.report_snapshot(volume_of(member), &result).await?;
+            self.report_snapshot(volume_of(member), separate.as_ref().unwrap_or(&result)).await?;
         }
         result
     }

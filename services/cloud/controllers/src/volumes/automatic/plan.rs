@@ -271,13 +271,16 @@ impl SnapshotRequest {
     }
 }
 
-/// Returns the first claim and the cause of each separate set that is the last usable one of a scheduled volume.
+/// Returns the first claim and the cause of each separate set that is the latest one of a scheduled volume.
+/// A set from one moment counts only when it is ready.
 pub(super) fn separate_sets(inputs: &PlanInputs<'_>) -> Vec<(String, String)> {
     let sets = recorded_sets(inputs.entries);
     let mut found = BTreeMap::new();
     for (id, claim) in inputs.scheduled_claims {
-        let usable = scheduled_sets_of(&sets, id).into_iter().filter(|set| set.is_ready());
-        let record = usable.max_by_key(|set| set.created_at()).and_then(|set| set.record());
+        let counted = scheduled_sets_of(&sets, id)
+            .into_iter()
+            .filter(|set| set.is_ready() || set.consistency() == Some(SetConsistency::Separate));
+        let record = counted.max_by_key(|set| set.created_at()).and_then(|set| set.record());
         if let Some(record) = record.filter(|record| record.consistency == SetConsistency::Separate) {
             found.entry(record.id.as_str()).or_insert_with(|| (claim.clone(), record.cause.clone()));
         }

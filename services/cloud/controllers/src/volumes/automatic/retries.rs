@@ -9,6 +9,7 @@ use super::plan::PlanInputs;
 use super::volume_of;
 use super::writers::Writers;
 use crate::ledger::{LedgerEntry, SnapshotReason};
+use crate::volumes::{JobProgress, JobResult};
 
 /// The last of these attempts is kept even if it is not from one moment. With [`RETRY_BACKOFF`], they outlast the
 /// default grace period of a terminating pod, which cannot be paused. A set's pods are paused at most this often until
@@ -19,6 +20,12 @@ const MAX_ATTEMPTS: u32 = 4;
 const RETRY_BACKOFF: ExponentialBackoff =
     ExponentialBackoff { initial: Duration::from_secs(5), max: Duration::from_secs(600) };
 
+/// A scheduled set degrades the cluster's health after this many errors in a row, or after one refusal.
+const ERRORS_UNTIL_REPORT: u32 = 3;
+
+/// The reason of the error with which a provider refuses a snapshot, such as one of a volume that is being written to.
+pub(super) const REFUSED: &str = "Unsupported";
+
 /// Each collection has at most one item per volume and purpose.
 #[derive(Default)]
 pub(in crate::volumes) struct SetAttempts {
@@ -28,6 +35,8 @@ pub(in crate::volumes) struct SetAttempts {
     failures: BTreeMap<String, SetFailures>,
     /// The IDs of the volumes that have held up a set, and have had no snapshot since.
     pub(super) failing_volumes: BTreeSet<String>,
+    /// The number of errors in a row of a scheduled set, and the last message, by the ID of one of its volumes.
+    errors: BTreeMap<String, (u32, String)>,
 }
 
 /// A pending set whose members are all in the ledger.
@@ -107,6 +116,35 @@ impl SetAttempts {
         }
     }
 
+    /// Notes the result of a step of a scheduled set for [`Self::failing_sets`].
+    pub(super) fn record_result(&mut self, members: &[LedgerEntry], result: &JobResult) {
+        match result {
+            Ok(JobProgress::Waiting) => {}
+            Ok(JobProgress::Done) => {
+                self.errors.retain(|id, _| members.iter().all(|member| volume_of(member) != id.as_str()));
+            }
+            Err(error) => {
+                let id = members.iter().map(volume_of).min().unwrap_or_default();
+                let (count, message) = self.errors.entry(id.to_owned()).or_default();
+                *count = count.saturating_add(if error.reason == REFUSED { ERRORS_UNTIL_REPORT } else { 1 });
+                message.clone_from(&error.message);
+            }
+        }
+    }
+
+    /// Returns a claim and the cause of each scheduled set that keeps failing.
+    pub(super) fn failing_sets(&self, claims: &BTreeMap<String, String>) -> Vec<(String, String)> {
+        let mut failing = Vec::new();
+        for (id, (count, message)) in &self.errors {
+            if *count >= ERRORS_UNTIL_REPORT
+                && let Some(claim) = claims.get(id)
+            {
+                failing.push((claim.clone(), format!("it could not be taken: {message}")));
+            }
+        }
+        failing
+    }
+
     /// Forgets the failures of the forks that have ended, and of the volumes that have left the schedule.
     pub(super) fn forget_obsolete_failures(&mut self, inputs: &PlanInputs<'_>) {
         let mut keys = BTreeSet::new();
@@ -118,6 +156,7 @@ impl SetAttempts {
         }
 
         self.failures.retain(|key, _| keys.contains(key));
+        self.errors.retain(|id, _| inputs.scheduled_claims.contains_key(id));
         self.failing_volumes.retain(|id| inputs.scheduled_claims.contains_key(id));
     }
 
