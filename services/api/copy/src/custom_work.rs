@@ -85,6 +85,6 @@ impl CustomWork {
 }
 
 /// Returns the path of the field that suspends a workload.
-pub(crate) fn suspend_switch(workload: &Document) -> &'static str {
+pub fn suspend_switch(workload: &Document) -> &'static str {
     CustomWork::of(workload).map_or(SUSPEND, |work| work.switch)
 }

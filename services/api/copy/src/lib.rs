@@ -41,7 +41,7 @@ pub use claims::{
     ORIGINAL_VOLUME_ANNOTATION, TAKEN_OVER_ANNOTATION, original_fields, request_empty_volume,
     snapshot_source, unbind_claim,
 };
-pub use custom_work::{CUSTOM_WORK, CustomWork};
+pub use custom_work::{CUSTOM_WORK, CustomWork, suspend_switch};
 pub use kind::{Consent, CopyKind, CopyRules};
 pub use locks::{LEADER_ANNOTATION, ReleasedLock, declared_lease, is_temporary_hook, release_lock};
 pub use marks::{

@@ -303,6 +303,23 @@ fn a_class_keeps_its_name_and_gets_a_provisioner_that_runs() {
 }
 
 #[test]
+fn a_class_of_cloud_volumes_waits_for_a_node_pool() {
+    for (default_provisioner, expected, note) in [
+        ("roadstead.dev/local-path", "disk.roadstead.dev", "until the target has a node pool"),
+        ("ebs.csi.aws.com", "ebs.csi.aws.com", "does not run in the target"),
+    ] {
+        for name in ["cloud", "fast"] {
+            let source = [class(name, "disk.roadstead.dev", true)];
+            let classes = [class("standard", default_provisioner, true)];
+
+            let plan = plan_for(&source, &classes, &PlanOptions::default()).unwrap();
+            assert_eq!(copy_of(&plan, name)["provisioner"], expected, "{name}");
+            assert!(plan.results().iter().any(|result| result.detail.contains(note)), "{name}: {note}");
+        }
+    }
+}
+
+#[test]
 fn claims_are_renamed_only_if_the_target_has_their_class_for_other_storage() {
     let templates =
         json!([{"spec": {"storageClassName": "local-path"}}, {"spec": {"storageClassName": "deleted"}}]);

@@ -200,6 +200,8 @@ pub(crate) struct ClassMapping<'a> {
     requested: BTreeMap<&'a str, &'a Value>,
     /// The provisioners of the source's classes that will run in the target.
     running: BTreeSet<String>,
+    /// True if the target has our disk driver, which comes with its first node pool.
+    has_disk_driver: bool,
     /// The provisioner that each class has after the transfer.
     provisioners: BTreeMap<String, String>,
     /// The keys of all objects that move.
@@ -247,7 +249,8 @@ impl<'a> ClassMapping<'a> {
 
         let provisioner = |class: &Value| (name_of(class).to_owned(), text(&class["provisioner"]).to_owned());
         let provisioners = target_classes.iter().map(provisioner).collect();
-        Ok(ClassMapping { existing, requested: models, running, provisioners, copied })
+        let has_disk_driver = target_drivers.iter().any(|driver| driver == ROADSTEAD_DISK_DRIVER);
+        Ok(ClassMapping { existing, requested: models, running, has_disk_driver, provisioners, copied })
     }
 
     /// Returns a class for each requested name that neither cluster has. Claims can name a class that was deleted.
@@ -274,12 +277,16 @@ impl<'a> ClassMapping<'a> {
         if self.default_class().is_some() {
             remove(class, "/metadata/annotations", &DEFAULT_CLASS_ANNOTATIONS);
         }
+        remove(class, "/metadata/annotations", &[TAKEN_OVER_ANNOTATION]);
 
         let provisioner = text(&class["provisioner"]).to_owned();
         let requested = self.requested.get(name.as_str()).copied();
-        if requested.is_none() && self.running.contains(&provisioner) {
+        let awaits_pool = provisioner == ROADSTEAD_DISK_DRIVER
+            && !self.has_disk_driver
+            && self.existing.values().any(|class| class["provisioner"] == LOCAL_PATH_PROVISIONER);
+        if requested.is_none() && (awaits_pool || self.running.contains(&provisioner)) {
             self.provisioners.insert(name, provisioner);
-            return Ok(None);
+            return Ok(awaits_pool.then(|| "gives no volumes until the target has a node pool".to_owned()));
         }
 
         let model = requested.or(self.default_class()).ok_or_else(|| {
@@ -298,7 +305,10 @@ impl<'a> ClassMapping<'a> {
         if requested.is_none() {
             if model["provisioner"] == LOCAL_PATH_PROVISIONER {
                 annotate(class, FOLLOWS_DEFAULT_CLASS, "true");
-                note += " until a node pool makes cloud volumes the default";
+                if !self.has_disk_driver {
+                    note += " until a node pool makes cloud volumes the default";
+                }
+                note += " (a local volume is lost with its machine)";
             }
             note += &format!(", because {provisioner} does not run in the target; see --storage-class");
         }

@@ -78,6 +78,7 @@ impl Registry {
             namespace: namespace.unwrap_or_default(),
             name,
             verb: "patch",
+            patch: Some(patch),
             part: UpdatePart::Object,
             tracking: if is_apply { FieldTracking::Skip } else { FieldTracking::Update },
             // A patch describes only its own changes, so it needs no `resourceVersion`.

@@ -11,12 +11,14 @@ use base_fair_cpu::end_stage;
 use store_mvcc::{ApplyError, KeyPrecondition, StoredEntry, WriteCommand, WriteOp};
 use store_raft::WriteError;
 use tenant_admission::{AdmissionAttributes, AdmissionOperation, ReinvocationContext};
+use tenant_client::PatchRequest;
 use tenant_request_budget::{estimate, reserve_to_write, yield_if_offloaded};
 
 use crate::context::{RequestContext, WrittenObject};
 use crate::create::attempts;
 use crate::custom::WebhookConversions;
 use crate::error::write_status;
+use crate::kinds::held_work;
 use crate::limit::put_within_limit;
 use crate::manage;
 use crate::metadata::{self, DedupStage};
@@ -75,6 +77,8 @@ pub(crate) struct UpdateTarget<'a> {
     pub(crate) name: &'a str,
     /// `update` or `patch`.
     pub(crate) verb: &'static str,
+    /// The request's patch, unless it is for a subresource.
+    pub(crate) patch: Option<&'a PatchRequest>,
     pub(crate) part: UpdatePart,
     pub(crate) tracking: FieldTracking,
     /// True if an update without a `resourceVersion` is allowed. It is retried after a conflict.
@@ -124,6 +128,7 @@ impl Registry {
             namespace: namespace.unwrap_or_default(),
             name,
             verb: "update",
+            patch: None,
             part: UpdatePart::Object,
             tracking: FieldTracking::Update,
             unconditional: resource.strategy().allow_unconditional_update(),
@@ -388,6 +393,9 @@ impl Registry {
 
         let version = self.emulation_version();
         crate::emulation::drop_fields(version, resource, &mut new, Some(old));
+        if part == UpdatePart::Object {
+            held_work::keep_suspended(&mut new, old, &ctx.field_manager, target.patch);
+        }
 
         // Validation and the generation treat `512Mi` and `536870912` as equal. The new notation is still stored.
         let message = self.storage_message(resource);

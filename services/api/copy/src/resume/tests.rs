@@ -231,6 +231,13 @@ fn only_the_holds_that_the_options_name_are_lifted() {
         ("a CronJob", suspended("CronJob"), "", (1, 0)),
         ("a pod", suspended("Pod"), "-n shop", (1, 0)),
         ("only volumes", suspended("Job"), "--share-volumes --replace-lost-volumes", (0, 1)),
+        (
+            "resumed by hand",
+            with(suspended("Job"), json!({"spec": {"suspend": false}})),
+            "--share-volumes",
+            (0, 0),
+        ),
+        ("a pod, only volumes", suspended("Pod"), "--share-volumes", (0, 1)),
         ("also work", suspended("Job"), "--run-jobs --share-volumes", (1, 0)),
         ("another namespace", suspended("Job"), "-n blog", (0, 0)),
         ("suspended by its owner", by_owner, "", (0, 0)),

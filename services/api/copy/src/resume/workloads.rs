@@ -69,7 +69,9 @@ impl ResumePlan {
                 "CronJob" => "It runs at its next scheduled time, and skips those that it has missed.",
                 _ => "It runs, even if its work has been done elsewhere.",
             };
-            self.report(object, HoldReason::Suspended, is_lifted, message);
+            if is_lifted || !is_active(object) || has_gate(object, SUSPENDED_LABEL) {
+                self.report(object, HoldReason::Suspended, is_lifted, message);
+            }
         }
 
         let mut missing = awaited_webhooks(object);

@@ -87,7 +87,8 @@ impl VolumeController {
                 .iter()
                 .all(|class| !is_default(class) || is_local_path(class) || follows_default(class));
         // An imported class that is the default stays the default, and gives cloud volumes from now on.
-        let has_imported_default = classes.iter().any(|class| is_default(class) && follows_default(class));
+        let has_imported_default =
+            classes.iter().any(|class| is_default(class) && follows_default(class) && class.name() != CLASS);
         let becomes_default = replaces_local_path && !has_imported_default;
 
         let mut metadata = json!({"name": CLASS, "annotations": {IS_DEFAULT: becomes_default.to_string()}});
@@ -95,8 +96,28 @@ impl VolumeController {
             // This records the decision for a later attempt, which may find the imported class deleted.
             metadata["annotations"][TAKEN_OVER_ANNOTATION] = json!("true");
         }
-        let class = cloud_class(&metadata, "Delete");
-        self.create(&CLASSES, "StorageClass", class).await?;
+        match classes.iter().find(|class| class.name() == CLASS) {
+            // An import by release 0.2.0 has given this name to local volumes.
+            Some(imported) if follows_default(imported) => {
+                let class = cloud_class(&metadata, imported.get_str("reclaimPolicy").unwrap_or("Delete"));
+                self.replace_class(imported.clone(), class).await?;
+            }
+            // An import has brought the class. It is created again, because it takes over only older claims.
+            Some(imported)
+                if replaces_local_path
+                    && str_at(imported, "provisioner") == DRIVER
+                    && imported.annotation(TAKEN_OVER_ANNOTATION).is_none() =>
+            {
+                let mut class = imported.clone();
+                for field in ["creationTimestamp", "managedFields", "resourceVersion", "uid"] {
+                    class.metadata_mut().remove(field);
+                }
+                let decision = metadata["annotations"].as_object().cloned().unwrap_or_default();
+                class.object_mut("metadata.annotations").extend(decision);
+                self.replace_class(imported.clone(), class.into_value()).await?;
+            }
+            _ => self.create(&CLASSES, "StorageClass", cloud_class(&metadata, "Delete")).await?,
+        }
 
         let Some(class) = self.read(&CLASSES, "", CLASS).await? else { return Ok(()) };
         let has_taken_over = is_default(&class) || class.annotation(TAKEN_OVER_ANNOTATION).is_some();
@@ -134,7 +155,7 @@ impl VolumeController {
             self.create(&CLASSES, "StorageClass", pending).await?;
         }
 
-        for mut class in self.read_all(&CLASSES).await?.into_iter().filter(follows_default) {
+        for class in self.read_all(&CLASSES).await?.into_iter().filter(follows_default) {
             let mut metadata = json!({"name": class.name()});
             for field in ["labels", "annotations", "ownerReferences"] {
                 if let Some(value) = class.get(&format!("metadata.{field}")) {
@@ -144,19 +165,22 @@ impl VolumeController {
             let replacement = cloud_class(&metadata, class.get_str("reclaimPolicy").unwrap_or("Delete"));
             let patch = json!({"metadata": {"annotations": {PENDING_CLASS: replacement.to_string()}}});
             cloud = self.patch(&CLASSES, &cloud, patch).await?;
-
-            // A finalizer would keep the name in use, and let the class vanish after the copy is gone.
-            if !class.finalizers().is_empty() {
-                class = self.patch(&CLASSES, &class, json!({"metadata": {"finalizers": null}})).await?;
-            }
-            self.delete_object(&CLASSES, &class).await?;
-            self.create(&CLASSES, "StorageClass", replacement).await?;
+            self.replace_class(class, replacement).await?;
         }
 
         if cloud.annotation(PENDING_CLASS).is_some() {
             self.patch(&CLASSES, &cloud, json!({"metadata": {"annotations": {PENDING_CLASS: null}}})).await?;
         }
         Ok(())
+    }
+
+    async fn replace_class(&self, mut class: Document, replacement: Value) -> Result<(), Status> {
+        // A finalizer would keep the name in use, and let the class vanish after the copy is gone.
+        if !class.finalizers().is_empty() {
+            class = self.patch(&CLASSES, &class, json!({"metadata": {"finalizers": null}})).await?;
+        }
+        self.delete_object(&CLASSES, &class).await?;
+        self.create(&CLASSES, "StorageClass", replacement).await
     }
 
     fn has_hand_joined_nodes(&self) -> bool {

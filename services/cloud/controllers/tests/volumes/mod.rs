@@ -181,6 +181,34 @@ async fn an_imported_class_gives_cloud_volumes_after_the_first_pool() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_imported_class_named_cloud_becomes_the_default() {
+    const LOCAL_PATH: &str = "roadstead.dev/local-path";
+    const FOLLOWS_DEFAULT: &str = "roadstead.dev/follows-default-class";
+    for (provisioner, annotations) in [(DRIVER, json!({})), (LOCAL_PATH, json!({FOLLOWS_DEFAULT: "true"}))] {
+        let cluster = start().await;
+        for (name, provisioner, annotations) in [
+            ("local-path", LOCAL_PATH, json!({IS_DEFAULT: "true"})),
+            ("cloud", provisioner, annotations),
+            ("gp3", LOCAL_PATH, json!({FOLLOWS_DEFAULT: "true"})),
+        ] {
+            let metadata = json!({"name": name, "annotations": annotations});
+            let class = json!({"metadata": metadata, "provisioner": provisioner, "reclaimPolicy": "Retain"});
+            cluster.api.put(&CLASSES, class);
+        }
+        cluster.pool(0);
+        run_for(&cluster, 10).await;
+
+        let read = |name: &str| cluster.api.read(&CLASSES, "", name).unwrap();
+        for name in ["cloud", "gp3"] {
+            assert_eq!(read(name)["provisioner"], DRIVER, "{provisioner}: {name}");
+            assert_eq!(read(name)["reclaimPolicy"], "Retain", "{provisioner}: {name}");
+        }
+        assert_eq!(read("cloud")["metadata"]["annotations"][IS_DEFAULT], "true", "{provisioner}");
+        assert_eq!(read("local-path")["metadata"]["annotations"][IS_DEFAULT], "false", "{provisioner}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn every_imported_class_is_replaced() {
     let cluster = start().await;
     for (name, annotation) in [

@@ -30,7 +30,7 @@ pub(super) fn accept_original_fields(new: &mut Document, old: &Document) {
 }
 
 /// Takes a field of the spec from all managers. A server-side apply of the manifest would conflict with any other owner.
-fn disown(object: &mut Document, field: &str) {
+pub(super) fn disown(object: &mut Document, field: &str) {
     let key = format!("f:{field}");
     for entry in object.get_mut(MANAGED_FIELDS).and_then(Value::as_array_mut).into_iter().flatten() {
         let Some(Value::Object(fields)) = entry.get_mut("fieldsV1") else { continue };

@@ -23,6 +23,7 @@ pub(crate) mod devices;
 pub(crate) mod endpoints;
 pub(crate) mod event;
 pub(crate) mod flowcontrol;
+pub(crate) mod held_work;
 pub(crate) mod lease;
 pub(crate) mod namespace;
 pub(crate) mod networking;

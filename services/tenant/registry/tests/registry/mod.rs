@@ -8,6 +8,7 @@ mod custom;
 mod dual_stack;
 mod extension;
 mod go_forms;
+mod held_work;
 mod leases;
 mod messages;
 mod pods;
