@@ -70,6 +70,15 @@ fn resume(fleet: &TestFleet, arguments: &str, expected: [&str; 2]) -> Result<()>
     Ok(())
 }
 
+fn refused(fleet: &TestFleet, command: &str, expected: &str) -> Result<()> {
+    let result = fleet.cli(command);
+    ensure!(
+        result.as_ref().is_err_and(|error| error.to_string().contains(expected)),
+        "{command}: {result:?}"
+    );
+    Ok(())
+}
+
 #[test]
 #[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn one_command_lifts_the_holds_of_a_fork() -> Result<()> {
@@ -81,7 +90,16 @@ fn one_command_lifts_the_holds_of_a_fork() -> Result<()> {
         source.wait_for_output(&format!("get pvc {claim}"), "Bound", TIMEOUT)?;
     }
 
+    fleet.cli("cluster fork demo --name copy --dry-run")?;
     fleet.cli("cluster fork demo --name copy --yes")?;
+    for flag in ["--dry-run", "--yes"] {
+        refused(
+            &fleet,
+            &format!("cluster fork demo --name copy {flag}"),
+            "already has a cluster named copy",
+        )?;
+    }
+
     let kubeconfig = fleet.data().join("copy.kubeconfig");
     std::fs::write(&kubeconfig, fleet.cli("cluster kubeconfig copy --certificate")?)?;
     let fork = Kubectl::new(&kubeconfig);
@@ -89,7 +107,10 @@ fn one_command_lifts_the_holds_of_a_fork() -> Result<()> {
 
     resume(&fleet, "copy --dry-run", ["mail bill", "share data"])?;
     resume(&fleet, &format!("--to {} --dry-run", kubeconfig.display()), ["mail bill", "share data"])?;
-    resume(&fleet, "copy -n other --yes", ["", ""])?;
+    resume(&fleet, "copy -n kube-system --yes", ["", ""])?;
+    for target in ["copy".to_owned(), format!("--to {}", kubeconfig.display())] {
+        refused(&fleet, &format!("cluster resume {target} -n other --yes"), "has no namespace other")?;
+    }
     ensure!(fleet.cli("cluster resume copy").is_err(), "a script needs --yes");
     ensure!(fork.ok(SUSPENDED)? == "true true true");
 

@@ -98,6 +98,7 @@ pub(crate) async fn preview(
         _ => admission.as_ref().is_some_and(|settings| settings.require_confined_pods),
     };
     let volume_quota_gib = hosted.and_then(OpenCluster::volume_quota_gib);
+    let may_pause_writes = hosted.is_none_or(OpenCluster::may_pause_writes);
     let position = deleted_volumes::LogPosition::of(&past_state);
     let plan = move || {
         let mut plan = restore::plan(&kind, choices, &space, &past_state, &deleted_volumes, now)?;
@@ -107,6 +108,9 @@ pub(crate) async fn preview(
 
         let volumes = match source_space {
             Some(source) if takes_snapshots => {
+                if !may_pause_writes && !choices.allow_inconsistent_volumes {
+                    tenant_restore::report_forbidden_pauses(&mut plan, &past_state.entries);
+                }
                 restore::require_volume_quota(&plan, &source, volume_quota_gib)
             }
             Some(source) => {

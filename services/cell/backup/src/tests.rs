@@ -73,6 +73,9 @@ impl OpenCluster for TestCluster {
         false
     }
     fn record_conflict(&self, _: HistoryConflict) {}
+    fn may_pause_writes(&self) -> bool {
+        true
+    }
     fn volume_quota_gib(&self) -> Option<u32> {
         None
     }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use api_copy::Consent;
 use api_copy::resume::{
     Action, FIELD_MANAGER, Finding, RESOURCES, Request, ResumeOptions, ResumePlan, plan, trim,
@@ -64,6 +64,12 @@ pub(crate) async fn lift_webhook_gates(target: &KubernetesClient) -> Result<Vec<
 }
 
 async fn run(target: &KubernetesClient, options: &ResumeOptions, max_rounds: u32) -> Result<Outcome> {
+    if let Some(namespace) = &options.namespace {
+        let path = format!("/api/v1/namespaces/{}", encode_segment(namespace));
+        let response = target.send(Method::GET, &path, None).await?;
+        ensure!(response.code != 404, "the cluster has no namespace {namespace}");
+    }
+
     let objects = read(target).await?;
     let first = plan(&objects, options);
     let mut outcome = Outcome { objects, resumed: first.resumed.clone(), plan: first, failures: Vec::new() };

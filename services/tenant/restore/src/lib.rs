@@ -43,7 +43,7 @@ pub use namespaces::{DeletedNamespaces, deleted_namespaces};
 pub use pools::{PlannedPool, PoolPlan, PoolTemplate, plan_pools};
 pub use review::{
     DeletedVolumeSearch, OtherPoint, PlannedSnapshot, PlannedVolume, SnapshotError, choose_earlier_snapshots,
-    storage_bytes,
+    report_forbidden_pauses, storage_bytes,
 };
 pub use rules::{declared_leases, is_backed_up, is_essential, is_internal, is_viewable};
 pub use undelete::{

@@ -31,6 +31,7 @@ pub enum WarningReason {
     VolumeNotFromOneMoment,
     DataSourceLost,
     VolumeNotForked,
+    PauseForbidden,
     SnapshotsInconsistent,
     VolumeFromSnapshot,
     NewerSnapshotsSkipped,
@@ -116,6 +117,11 @@ impl WarningReason {
             }
             Self::DataSourceLost => {
                 "These claims were waiting to be filled from snapshots, whose data is gone or is not copied."
+            }
+            Self::PauseForbidden => {
+                "A running pod writes to several of these claims, and the source does not allow pausing it. The fork \
+                 fails unless the provider can snapshot them together. Set volume_snapshots.pause_writes to true in the \
+                 source, or accept data that may be corrupt with --allow-inconsistent-volumes."
             }
             Self::SnapshotsInconsistent => {
                 "The data of these claims is not from one moment with the other volumes of their pods. A database that \

@@ -222,6 +222,9 @@ impl OpenCluster for HostedCluster {
     fn record_conflict(&self, conflict: HistoryConflict) {
         self.holds.record(self.id, Hold::History(conflict));
     }
+    fn may_pause_writes(&self) -> bool {
+        self.assignment.borrow().spec.settings.volume_snapshots.may_pause_writes()
+    }
     fn volume_quota_gib(&self) -> Option<u32> {
         self.assignment.borrow().directives.limits.volume_gib
     }

@@ -8,7 +8,7 @@ use api_copy::Consent;
 use api_copy::resume::{
     Action, FIELD_MANAGER, Finding, RESOURCES, Request, ResumeOptions, ResumePlan, plan, trim,
 };
-use api_machinery::LabelSelector;
+use api_machinery::{Gvr, LabelSelector};
 use fleet_model::resume::{HeldObject, ResumeCluster, ResumeQuery, ResumeReport};
 use futures::future::join_all;
 use tenant_client::{
@@ -55,6 +55,10 @@ async fn resume(
     options: &ResumeOptions,
     is_preview: bool,
 ) -> Result<ResumeReport, Status> {
+    if let Some(namespace) = &options.namespace {
+        require_namespace(api, namespace).await?;
+    }
+
     let mut step = next_step(api, options).await?;
     let resumed = std::mem::take(&mut step.resumed);
 
@@ -82,6 +86,16 @@ async fn resume(
     let is_complete = step.is_done();
     let [resumed, held] = [resumed, step.held].map(|list| list.into_iter().map(to_object));
     Ok(ResumeReport::new(resumed, held, is_complete, failures))
+}
+
+async fn require_namespace(api: &dyn ApiClient, name: &str) -> Result<(), Status> {
+    match api.get(&Gvr::new("", "v1", "namespaces"), None, name).await {
+        Ok(_) => Ok(()),
+        Err(status) if status.code == 404 => {
+            Err(Status::invalid_argument(format!("the cluster has no namespace {name}")))
+        }
+        Err(status) => Err(unavailable(status)),
+    }
 }
 
 async fn next_step(api: &dyn ApiClient, options: &ResumeOptions) -> Result<ResumePlan, Status> {

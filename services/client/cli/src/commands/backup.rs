@@ -2,11 +2,12 @@
 
 use anyhow::{Result, ensure};
 use base_ids::{OperationId, Slug};
-use client_rest::ManagerClient;
+use client_rest::{ClientError, ManagerClient};
 use fleet_model::backup::{
     CreateFork, Fork, RequestedPoint, RestoreChoices, RestoreCluster, RestorePreview, RestoreResult,
     RestoreTarget, RestoreWindow, Undelete, VerifiedBackup,
 };
+use fleet_model::{Problem, ProblemType};
 
 use super::confirm::counted;
 use super::restore_preview::{Change, Decision, PreviewResult, report_lost_volumes, review};
@@ -131,6 +132,10 @@ async fn fork(fleet: &FleetSession, args: ForkArgs) -> Result<()> {
         allow_inconsistent_volumes: args.preview_args.allow_inconsistent_volumes,
     };
 
+    if args.preview_args.confirm.dry_run {
+        require_free_name(client, &org, &request.name).await?;
+    }
+
     let preview = client.preview_fork(&org, &source, request.point, request.choices(), request.nodes).await;
     let point = preview.as_ref().map_or(request.point, |preview| previewed_point(request.point, preview));
     let replacing = RestoreChoices { replace_lost_volumes: true, ..request.choices() };
@@ -164,6 +169,18 @@ async fn fork(fleet: &FleetSession, args: ForkArgs) -> Result<()> {
         sentence += " It has no nodes yet.";
     }
     print_result(output, &fork, &sentence)
+}
+
+/// Refuses a name as the fork would. Its preview does not get the name.
+async fn require_free_name(client: &ManagerClient, org: &Slug, name: &Slug) -> Result<(), ClientError> {
+    match client.cluster(org, name).await {
+        Ok(_) => {
+            let detail = format!("organization {org} already has a cluster named {name}");
+            Err(ClientError::Problem(Problem::new(ProblemType::NameTaken, detail)))
+        }
+        Err(error) if error.is_not_found() => Ok(()),
+        Err(error) => Err(error),
+    }
 }
 
 /// Returns the point of a fork that has exactly the previewed objects. Only `latest` can name another state by then. It

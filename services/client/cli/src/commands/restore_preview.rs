@@ -51,7 +51,7 @@ pub(super) async fn review(
 ) -> Result<Decision> {
     if args.confirm.dry_run {
         let preview = preview?;
-        print_result(output, &preview, &describe(&preview))?;
+        print_result(output, &preview, &describe(change, &preview))?;
         return Ok(Decision::Stop);
     }
 
@@ -138,12 +138,12 @@ fn needs_confirmation(change: Change, preview: Option<&RestorePreview>) -> bool 
     }
 }
 
-fn describe(preview: &RestorePreview) -> String {
+fn describe(change: Change, preview: &RestorePreview) -> String {
     let warnings = preview.warnings.iter().map(describe_warning);
     let hint = (preview.lost_volumes > 0)
         .then(|| "To agree to new volumes, pass --replace-lost-volumes.".to_owned());
     std::iter::once(summary(preview))
-        .chain(list_changes(preview))
+        .chain(list_changes(change, preview))
         .chain(warnings)
         .chain(describe_volumes(preview))
         .chain(describe_pools(preview))
@@ -179,14 +179,23 @@ fn resource_type(change: &PlannedChange) -> String {
     }
 }
 
-/// Returns a line for each change.
-fn list_changes(preview: &RestorePreview) -> Vec<String> {
+/// Returns a line for each change. A fork updates only the default objects of a new cluster, which share one line.
+fn list_changes(kind: Change, preview: &RestorePreview) -> Vec<String> {
     let to_line = |change: &PlannedChange| {
         let namespace =
             change.namespace.as_ref().map(|namespace| format!("{namespace}/")).unwrap_or_default();
         sanitize(&format!("  {} {} {namespace}{}", verb(change.action), resource_type(change), change.name))
     };
-    preview.changes.iter().map(to_line).chain(describe_unlisted(preview)).collect()
+
+    let (defaults, others): (Vec<&PlannedChange>, Vec<&PlannedChange>) = preview
+        .changes
+        .iter()
+        .partition(|change| kind == Change::Fork && change.action == ChangeAction::Update);
+    let defaults = (!defaults.is_empty()).then(|| {
+        let objects = counted(defaults.len() as u64, "default object");
+        format!("  update {objects} of the new cluster (listed by -o json)")
+    });
+    others.into_iter().map(to_line).chain(defaults).chain(describe_unlisted(preview)).collect()
 }
 
 /// Returns a line for each action, with its number of objects of each type.
@@ -396,9 +405,25 @@ mod tests {
             RestorePreview { changes: serde_json::from_value(changes).unwrap(), ..preview(3, json!([])) };
 
         let listed = ["  create deployments.apps a/web", "  delete namespaces b", "  and 2 more"];
-        assert_eq!(list_changes(&preview), listed);
+        assert_eq!(list_changes(Change::Restore, &preview), listed);
         let counted = ["  create: deployments.apps (1)", "  delete: namespaces (1)", "  and 2 more"];
         assert_eq!(count_changes(&preview), counted);
+    }
+
+    #[test]
+    fn a_fork_counts_its_default_objects_in_one_line() {
+        let changes = json!([
+            {"action": "update", "group": "", "resource": "namespaces", "name": "default"},
+            {"action": "create", "group": "", "resource": "namespaces", "name": "shop"},
+            {"action": "update", "group": "", "resource": "namespaces", "name": "kube-system"},
+        ]);
+        let preview =
+            RestorePreview { changes: serde_json::from_value(changes).unwrap(), ..preview(0, json!([])) };
+
+        let expected =
+            ["  create namespaces shop", "  update 2 default objects of the new cluster (listed by -o json)"];
+        assert_eq!(list_changes(Change::Fork, &preview), expected);
+        assert_eq!(list_changes(Change::Restore, &preview).len(), 3);
     }
 
     #[test]
@@ -435,6 +460,6 @@ mod tests {
     fn a_preview_has_numbers_and_no_control_characters() {
         let expected = "This writes 1 object from revision 7 (2026-01-02T15:04:05Z), and deletes 2.\n\
              warning (data): It is gone.\n  pods a/?[2J\n  and 2 more";
-        assert_eq!(describe(&preview(2, warnings())), expected);
+        assert_eq!(describe(Change::Restore, &preview(2, warnings())), expected);
     }
 }

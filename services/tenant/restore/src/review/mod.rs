@@ -46,7 +46,7 @@ use store_mvcc::{EntryMap, StoreKey, StoredEntry, WriteOp};
 pub use self::deleted_volumes::DeletedVolumeSearch;
 pub use self::ledger::storage_bytes;
 pub use self::snapshot_sets::{OtherPoint, PlannedSnapshot, PlannedVolume, SnapshotError};
-pub use self::snapshots::choose_earlier_snapshots;
+pub use self::snapshots::{choose_earlier_snapshots, report_forbidden_pauses};
 use crate::warnings::WarningSet;
 use crate::{RestoreOptions, RestorePlan, entries_of, entry_from, parse_document};
 

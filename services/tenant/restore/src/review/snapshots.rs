@@ -9,8 +9,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use api_copy::BIND_COMPLETED;
 use api_copy::snapshot_source::{COPY_OF, FROM_SNAPSHOT, NONCE, PREVIOUS_FS_TYPE, PREVIOUS_POLICY};
-use api_machinery::Document;
 use api_machinery::json::text;
+use api_machinery::{Document, Quantity};
 use serde_json::Value;
 use store_mvcc::{EntryMap, StoreKey};
 use uuid::Uuid;
@@ -39,9 +39,54 @@ pub fn choose_earlier_snapshots(
         choice.refusal.or((!claims.is_empty()).then_some(SnapshotError::LastSnapshotPending { claims }));
 
     let mut warnings = WarningSet::default();
-    plan.volumes.iter().for_each(|volume| report_choice(volume, &mut warnings));
+    for volume in &mut plan.volumes {
+        if let Some(claim) = document_at(past, &StoreKey::new(CLAIMS, volume.claim.as_str())) {
+            grow_to_request(volume, &claim);
+        }
+        report_choice(volume, &mut warnings);
+    }
+    add_warnings(plan, warnings);
+}
+
+/// Names the claims of the running pods that write to several volumes of a fork's `plan`. It is for a fork that takes
+/// new snapshots of `state`, needs them from one moment, and may not pause pods.
+pub fn report_forbidden_pauses(plan: &mut RestorePlan, state: &EntryMap) {
+    let copied: HashSet<&str> = plan.volumes.iter().map(|volume| volume.claim.as_str()).collect();
+    let mut affected = BTreeSet::new();
+    for (_, pod) in documents(entries_of(state, "pods")).filter(|(_, pod)| is_running(pod)) {
+        let sources = pod.get_array("spec.volumes").iter().map(|volume| &volume["persistentVolumeClaim"]);
+        let written: BTreeSet<String> = sources
+            .filter(|source| source["readOnly"] != true)
+            .map(|source| format!("{}/{}", pod.namespace(), text(&source["claimName"])))
+            .filter(|claim| copied.contains(claim.as_str()))
+            .collect();
+        if written.len() > 1 {
+            affected.extend(written);
+        }
+    }
+
+    let mut warnings = WarningSet::default();
+    for claim in affected {
+        warnings.add(WarningReason::PauseForbidden, &StoreKey::new(CLAIMS, claim.as_str()));
+    }
+    add_warnings(plan, warnings);
+}
+
+fn add_warnings(plan: &mut RestorePlan, warnings: WarningSet) {
     plan.warnings.extend(warnings.into_warnings(false));
     plan.warnings.sort_by_key(|warning| warning.reason);
+}
+
+fn is_running(pod: &Document) -> bool {
+    !str_at(pod, "spec.nodeName").is_empty() && !matches!(str_at(pod, "status.phase"), "Succeeded" | "Failed")
+}
+
+/// A new volume gets the size that its claim requests, if that is above the size of its data.
+fn grow_to_request(volume: &mut PlannedVolume, claim: &Document) {
+    let request =
+        claim.get("spec.resources.requests.storage").and_then(|value| Quantity::from_json(value).ok());
+    let bytes = request.and_then(|request| u64::try_from(request.value()).ok());
+    volume.size_bytes = volume.size_bytes.max(bytes.unwrap_or_default());
 }
 
 fn report_choice(volume: &PlannedVolume, warnings: &mut WarningSet) {
@@ -213,11 +258,12 @@ impl Review<'_> {
         &mut self,
         key: &StoreKey,
         past: &Document,
-        planned: PlannedVolume,
+        mut planned: PlannedVolume,
         new_volumes: &mut NewVolumes,
     ) {
         self.unbind(key);
         let Some(mut claim) = document_at(&self.desired, key) else { return };
+        grow_to_request(&mut planned, &claim);
 
         let snapshot_id = planned.snapshot.as_ref().map_or("", |snapshot| &snapshot.id);
         // A fork's copies are deleted with it, however well the source's volumes are protected.
@@ -258,9 +304,7 @@ impl Review<'_> {
         }
 
         for (key, pod) in documents(entries_of(self.current, "pods")) {
-            let is_running = !str_at(&pod, "spec.nodeName").is_empty()
-                && !matches!(str_at(&pod, "status.phase"), "Succeeded" | "Failed");
-            if is_running
+            if is_running(&pod)
                 && crate::claims_of(&pod).iter().any(|claim| changed.contains(claim))
                 && self.desired.remove(key).is_some()
             {

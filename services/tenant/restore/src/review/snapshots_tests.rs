@@ -268,3 +268,39 @@ fn a_restore_keeps_the_mark_of_a_handover() {
         assert_eq!(restored.annotation(HANDED_OVER), expected);
     }
 }
+
+#[test]
+fn a_planned_volume_has_the_larger_of_the_sizes_of_its_claim_and_its_snapshot() {
+    for (request, expected) in [("2Gi", 2_u64 << 30), ("5", 7)] {
+        let claim = with(&claim(), &[("spec.resources", json!({"requests": {"storage": request}}))]);
+        let state = with_ledger(cluster(&[(CLAIM, claim), (VOLUME, cloud_volume())]), &[disk(), ready(1)]);
+        assert_eq!(restore(&state, &state, with_volumes(), NOW).volumes[0].size_bytes, expected, "{request}");
+
+        let mut plan = fork(&EntryMap::new(), &state, with_volumes(), NOW);
+        assert_eq!(plan.volumes[0].size_bytes, expected, "{request}");
+        choose_earlier_snapshots(&mut plan, &state, &state, &BTreeSet::new(), false);
+        assert_eq!(plan.volumes[0].size_bytes, expected, "{request}");
+    }
+}
+
+#[test]
+fn only_a_running_pod_that_writes_to_several_copied_volumes_needs_a_pause() {
+    let data = fork(&EntryMap::new(), &database(&[disk()]), with_volumes(), NOW).volumes.remove(0);
+    let log = PlannedVolume { claim: "a/log".to_owned(), ..data.clone() };
+    let both = "PauseForbidden: persistentvolumeclaims a/data, persistentvolumeclaims a/log";
+    for (node, phase, second, expected) in [
+        ("n", "Running", json!({"claimName": "log"}), both),
+        ("n", "Running", json!({"claimName": "log", "readOnly": true}), ""),
+        ("n", "Running", json!({"claimName": "nfs"}), ""),
+        ("n", "Succeeded", json!({"claimName": "log"}), ""),
+        ("", "Pending", json!({"claimName": "log"}), ""),
+    ] {
+        let volumes =
+            json!([{"persistentVolumeClaim": {"claimName": "data"}}, {"persistentVolumeClaim": second}]);
+        let pod = json!({"spec": {"nodeName": node, "volumes": volumes}, "status": {"phase": phase}});
+        let mut plan = RestorePlan { volumes: vec![data.clone(), log.clone()], ..RestorePlan::default() };
+
+        report_forbidden_pauses(&mut plan, &cluster(&[(POD, pod)]));
+        assert_eq!(warnings(&plan), expected, "{phase} {second}");
+    }
+}
