@@ -13,6 +13,9 @@ use super::copied_storage::disown;
 /// The field managers whose requests state the user's own decision.
 const RESUMING_MANAGERS: [&str; 4] = ["kubectl-edit", "kubectl-patch", "roadstead-console", FIELD_MANAGER];
 
+/// The field managers that apply a custom resource's manifest as a merge patch of the fields that differ.
+const APPLYING_MANAGERS: [&str; 3] = ["kubectl-client-side-apply", "helm", "argocd-controller"];
+
 /// Ignores that an update resumes held work, unless the user asks for just that.
 ///
 /// A request that also removes the label is no exception, because replacing the object with its manifest does that.
@@ -24,8 +27,8 @@ pub(crate) fn keep_suspended(
 ) {
     let Some(label) = old.label(SUSPENDED_LABEL) else { return };
     let switch = suspend_switch(old);
-    let is_by_hand =
-        RESUMING_MANAGERS.contains(&manager) || patch.is_some_and(|patch| sets_only(patch, switch));
+    let is_by_hand = RESUMING_MANAGERS.contains(&manager)
+        || (!APPLYING_MANAGERS.contains(&manager) && patch.is_some_and(|patch| sets_only(patch, switch)));
     if is_active(old) || !is_active(new) || is_by_hand {
         return;
     }

@@ -25,6 +25,7 @@ async fn a_manifest_does_not_resume_held_work() {
         for (manager, patch, is_resumed) in [
             ("kubectl-client-side-apply", PatchRequest::Strategic(resume()), false),
             ("helm", PatchRequest::Apply { document, manager: "helm".to_owned(), force: true }, false),
+            ("helm", PatchRequest::Merge(resume()), false),
             ("kubectl-replace", PatchRequest::Merge(unlabel()), false),
             ("kubectl-patch", PatchRequest::Strategic(resume()), true),
             ("merge-script", PatchRequest::Merge(resume()), true),
