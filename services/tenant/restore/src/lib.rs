@@ -91,7 +91,7 @@ pub struct RestorePlan {
     /// The change in quota usage in bytes (and in keys, in `growth_keys`). It can be negative.
     pub growth_bytes: i64,
     pub growth_keys: i64,
-    /// The number of past roles and bindings that differ from the current ones and are not restored.
+    /// The number of roles and bindings that differ between the two states and stay as they are.
     pub rbac_withheld: usize,
     /// The number of claims whose volume is gone and is not replaced.
     pub lost_volumes: u64,
@@ -175,7 +175,12 @@ fn desired_state(current: &EntryMap, past: &EntryMap, with_rbac: bool, now: Time
     });
 
     let returning = deleted_namespaces(past, current);
-    let mut rbac_withheld = 0;
+    // A permission that was granted since stays too.
+    let is_granted_since = |key: &&StoreKey| {
+        pace();
+        rules::is_rbac(&key.collection) && !past.contains_key(key)
+    };
+    let mut rbac_withheld = desired.keys().filter(is_granted_since).count();
     for (key, entry) in past {
         pace();
         let is_returning = || namespace_of(key).is_some_and(|namespace| returning.contains(&namespace));
