@@ -75,7 +75,7 @@ pub fn runtime_state_test(group: &str, kind: &str) -> Option<fn(&Document) -> bo
     let test: fn(&Document) -> bool = match kind {
         _ if group == SNAPSHOT_GROUP => is_snapshot_mirror,
         _ if !is_built_in_group(group) => return None,
-        // These belong to one machine or record one occurrence, whoever has written them.
+        // These kinds describe one machine or one occurrence, even if a manifest declares them.
         "Node" | "CSINode" | "VolumeAttachment" | "Event" => |_| true,
         "CertificateSigningRequest" | "PodCertificateRequest" | "StorageVersionMigration" => |_| true,
         "CSIStorageCapacity" | "Lease" | "LeaseCandidate" | "ResourceSlice" => |object| !is_declared(object),

@@ -118,8 +118,8 @@ impl StartupExemption {
         applies
     }
 
-    /// Returns true if a new pod is rejected after a failed call to the mutating `hook`, although that fails open. The pod
-    /// would run for good without its sidecar, and its controller tries again.
+    /// Returns true if a new pod is rejected after a failed call to the mutating `hook`, although that fails open. This
+    /// keeps the pod from starting without its sidecar. Its controller creates it again later.
     pub(super) async fn holds_pod(
         &self,
         hook: &ParsedWebhook,

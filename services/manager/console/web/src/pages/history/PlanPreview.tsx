@@ -11,7 +11,7 @@ import { type Consent, ConsentFields } from "./ConsentFields";
 import { NewVolumes } from "./NewVolumes";
 import { type PreviewOutcome, relevantConsents } from "./previews";
 
-/** Each line is an element of the document, and nobody reads more. */
+/** Maximum lines in a list. Each is a DOM element, so a longer list would slow down the dialog. */
 const MAX_LINES = 1000;
 
 /** `query` must have the options of the request, including `consent`. */
