@@ -16,6 +16,7 @@
 
 mod blocked;
 mod deletions;
+mod disjoint_sets;
 mod namespaces;
 mod pools;
 mod review;

@@ -33,6 +33,8 @@ pub(super) struct Simulation<'a> {
     counts: Vec<u32>,
     /// The first machine in each zone.
     first_machines: Vec<Option<usize>>,
+    /// The first volume in the group of each volume.
+    first_volumes: Vec<usize>,
     /// The zone of each group of volumes, at the index of its first volume.
     group_zones: Vec<Option<&'a str>>,
 }
@@ -52,6 +54,7 @@ impl<'a> Simulation<'a> {
             machines: Vec::new(),
             counts: vec![0; catalog.choices.len()],
             first_machines: vec![None; catalog.zones.len()],
+            first_volumes: workloads.volume_groups.roots(),
             group_zones: Vec::new(),
         };
         simulation.remove_pods();
@@ -134,7 +137,7 @@ impl<'a> Simulation<'a> {
             let of_provider = (0..zones.len()).filter(|zone| zones[*zone].provider == volume.provider);
             let first =
                 of_provider.min_by_key(|zone| self.zone_rank(*zone)).map(|zone| zones[zone].name.as_str());
-            let chosen = self.group_zones[self.workloads.volume_groups.first(index)].or(first);
+            let chosen = self.group_zones[self.first_volumes[index]].or(first);
             chosen.unwrap_or(volume.zone.as_str()).to_owned()
         };
         self.volumes.iter().enumerate().map(zone_of).collect()
@@ -180,7 +183,7 @@ impl<'a> Simulation<'a> {
         let catalog = self.catalog;
         if let Some(volume) = replica {
             let zone = &catalog.zones[catalog.choices[self.machines[machine]].zone];
-            self.group_zones[self.workloads.volume_groups.first(volume)] = Some(zone.name.as_str());
+            self.group_zones[self.first_volumes[volume]] = Some(zone.name.as_str());
         }
         true
     }
@@ -263,7 +266,7 @@ impl<'a> Simulation<'a> {
     fn can_attach(&self, replica: Replica, zone: usize) -> bool {
         let Some(volume) = replica else { return true };
         let zone = &self.catalog.zones[zone];
-        let required = self.group_zones[self.workloads.volume_groups.first(volume)];
+        let required = self.group_zones[self.first_volumes[volume]];
         zone.provider == self.volumes[volume].provider && required.is_none_or(|name| name == zone.name)
     }
 

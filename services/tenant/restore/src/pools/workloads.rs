@@ -11,6 +11,7 @@ use k8s_openapi::api::core::v1::Pod;
 use serde_json::Value;
 use store_mvcc::{EntryMap, StoreKey, StoredEntry, WriteOp};
 
+use crate::disjoint_sets::DisjointSets;
 use crate::{RestorePlan, entries_of, new_entry, parse_document, parse_object};
 
 /// After this many pods, each further workload counts with one. Nearly 200 full machines hold as many.
@@ -48,37 +49,13 @@ pub(super) struct Workload {
     pub idle: Vec<Replica>,
 }
 
-/// The sets of volumes that pods mount together, as a union-find forest.
-pub(super) struct VolumeGroups(Vec<usize>);
-
-impl VolumeGroups {
-    /// Returns the lowest index in the volume's group.
-    pub(super) fn first(&self, mut volume: usize) -> usize {
-        while self.0[volume] != volume {
-            volume = self.0[volume];
-        }
-        volume
-    }
-
-    /// Puts `volumes` into one group, and returns one of them.
-    fn join(&mut self, volumes: impl Iterator<Item = usize>) -> Option<usize> {
-        volumes.reduce(|left, right| {
-            let firsts = [left, right].map(|volume| self.first(volume));
-            let lowest = firsts[0].min(firsts[1]);
-            for volume in firsts.into_iter().chain([left, right]) {
-                self.0[volume] = lowest;
-            }
-            lowest
-        })
-    }
-}
-
 /// The parts of a fork's objects that decide where its pods can run.
 pub(super) struct ForkWorkloads {
     pub workloads: Vec<Workload>,
     pub daemons: Vec<PodInfo>,
     pub namespaces: Vec<(String, Labels)>,
-    pub volume_groups: VolumeGroups,
+    /// The sets of volumes that pods mount together.
+    pub volume_groups: DisjointSets,
     /// The index of each copied volume, by its claim's `namespace/name`.
     volumes: HashMap<String, usize>,
     pod_count: usize,
@@ -91,7 +68,7 @@ impl ForkWorkloads {
             workloads: Vec::new(),
             daemons: Vec::new(),
             namespaces: Vec::new(),
-            volume_groups: VolumeGroups((0..plan.volumes.len()).collect()),
+            volume_groups: DisjointSets::new(plan.volumes.len()),
             volumes: claims.zip(0..).collect(),
             pod_count: 0,
         };

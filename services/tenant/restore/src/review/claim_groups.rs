@@ -9,6 +9,7 @@ use store_mvcc::EntryMap;
 
 use super::documents;
 use super::volumes::CLAIMS;
+use crate::disjoint_sets::DisjointSets;
 use crate::entries_of;
 
 /// The collections of the workloads that have a pod template.
@@ -34,12 +35,12 @@ pub(super) fn claim_groups(state: &EntryMap) -> Vec<Vec<String>> {
     for (position, (name, _)) in claims.iter().enumerate().filter(|(_, (_, is_shared))| !is_shared) {
         positions.insert(*name, position);
     }
-    let mut groups = DisjointSets((0..claims.len()).collect());
+    let mut groups = DisjointSets::new(claims.len());
 
     let mut mounted = HashSet::new();
     for (_, pod) in documents(entries_of(state, "pods")).filter(|(_, pod)| !api_copy::has_finished(pod)) {
         let members = written_claims(&pod, &positions);
-        groups.join(&members);
+        groups.join(members.iter().copied());
         mounted.extend(members);
     }
 
@@ -67,7 +68,7 @@ pub(super) fn claim_groups(state: &EntryMap) -> Vec<Vec<String>> {
         if matches!(workload.kind(), "CronJob" | "Job") {
             common.retain(|position| !mounted.contains(position));
         }
-        groups.join(&common);
+        groups.join(common.iter().copied());
 
         let mut by_ordinal: HashMap<&str, Vec<usize>> = HashMap::new();
         for template in workload.get_array("spec.volumeClaimTemplates") {
@@ -84,14 +85,14 @@ pub(super) fn claim_groups(state: &EntryMap) -> Vec<Vec<String>> {
         for mut members in by_ordinal.into_values() {
             // The pods of the running ordinals have joined their claims already.
             members.extend(common.first().filter(|position| !mounted.contains(*position)));
-            groups.join(&members);
+            groups.join(members);
         }
     }
 
     let mut by_root: BTreeMap<usize, Vec<String>> = BTreeMap::new();
-    for (position, (name, _)) in claims.into_iter().enumerate() {
+    for ((name, _), root) in claims.into_iter().zip(groups.roots()) {
         pace();
-        by_root.entry(groups.root(position)).or_default().push(name.to_owned());
+        by_root.entry(root).or_default().push(name.to_owned());
     }
     by_root.into_values().collect()
 }
@@ -110,26 +111,4 @@ fn written_claims(workload: &Document, positions: &HashMap<&str, usize>) -> Vec<
     names
         .filter_map(|name| positions.get(format!("{}/{name}", workload.namespace()).as_str()).copied())
         .collect()
-}
-
-/// A union-find structure. It has the parent of each position.
-struct DisjointSets(Vec<usize>);
-
-impl DisjointSets {
-    fn root(&mut self, mut position: usize) -> usize {
-        while self.0[position] != position {
-            self.0[position] = self.0[self.0[position]];
-            position = self.0[position];
-        }
-        position
-    }
-
-    /// The lowest position becomes the root, so the result does not depend on the order of the calls.
-    fn join(&mut self, members: &[usize]) {
-        for (left, right) in members.iter().zip(members.iter().skip(1)) {
-            let left = self.root(*left);
-            let right = self.root(*right);
-            self.0[left.max(right)] = left.min(right);
-        }
-    }
 }
