@@ -36,6 +36,9 @@ pub struct ClusterDirectives {
     /// The shard whose prefix has the cluster's backup. A replica in another shard must leave the backup alone.
     #[serde(skip_serializing_if = "crate::shard::ShardName::is_default")]
     pub backup_shard: crate::shard::ShardName,
+    /// True for a fork whose creation is not confirmed. Its control loops wait until it has its source's objects.
+    #[serde(skip_serializing_if = "cloud_model::is_default")]
+    pub is_new_fork: bool,
 }
 
 impl ClusterDirectives {

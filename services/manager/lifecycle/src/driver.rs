@@ -169,6 +169,8 @@ pub fn prepare_assignment<'a>(
         let (limits, suspension) = cluster_terms(state, row).await?;
         directives.limits = limits;
         directives.backup_shard = row.shard.clone();
+        directives.is_new_fork =
+            row.assigned_generation == 0 && state.db.fork_origin(cluster.id).await?.is_some();
         directives.cloud =
             Box::pin(crate::cloud::directives(state, row.organization_id, cluster.id, &pools)).await?;
 

@@ -1,4 +1,5 @@
 //! Builds the state in which a fork starts, so that its preview plans against the same objects as the fork itself.
+//! [`RestoreGate`](crate::RestoreGate) keeps the fork's controllers from adding to them.
 
 use api_machinery::Object;
 use base_clock::Timestamp;

@@ -1,5 +1,6 @@
-//! Keeps the leader's control loops from running while a restore writes.
+//! Keeps the leader's control loops from running while a restore writes, and before a fork is filled.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -7,7 +8,7 @@ use store_mvcc::KeySpace;
 use tokio::sync::{Mutex, watch};
 use tokio::time::Instant;
 
-use super::job::{PENDING, RestoreJob, is_pending, load_job};
+use super::job::{FINISHED, PENDING, RestoreJob, is_pending, load_job};
 use crate::RestoreError;
 
 /// Poll interval of a leader whose control loops are waiting for a restore.
@@ -25,6 +26,7 @@ pub struct RestoreGate {
     /// The [`RestoreJob::own_generation`] of the job that has closed the gate.
     running_generation: parking_lot::Mutex<Option<u64>>,
     pub(super) resumed_at: parking_lot::Mutex<Option<Instant>>,
+    is_new_fork: AtomicBool,
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
@@ -41,7 +43,19 @@ pub(super) struct ClosedGateGuard<'a>(&'a RestoreGate);
 impl RestoreGate {
     /// Returns true if the leader's control loops may run.
     pub fn is_open(&self, space: &KeySpace) -> bool {
-        *self.loop_state.borrow() == LoopState::Allowed && !is_pending(space)
+        // A fork goes from awaited to pending, so the checks must be in this order.
+        *self.loop_state.borrow() == LoopState::Allowed && !self.awaits_fork(space) && !is_pending(space)
+    }
+
+    /// Keeps the gate closed until a fork has been written. Its plan then starts from the default objects alone, as its
+    /// preview does, and not from those that controllers and add-ons have had the time to create.
+    pub fn set_new_fork(&self, is_new_fork: bool) {
+        self.is_new_fork.store(is_new_fork, Ordering::Relaxed);
+    }
+
+    /// Returns true for a new fork that has no object of its source yet.
+    pub fn awaits_fork(&self, space: &KeySpace) -> bool {
+        self.is_new_fork.load(Ordering::Relaxed) && !is_pending(space) && space.get(&FINISHED).is_none()
     }
 
     /// Waits until [`RestoreGate::is_open`] may differ from `was_open`. By passing false, the caller confirms

@@ -90,6 +90,8 @@ pub fn cancel<'a>(
         // Queue for the lock first, so that no restore can start between the two steps.
         let lock = hosted.backup().gate.restore_lock.lock();
         let (_guard, ()) = futures::future::join(lock, async { backups.cancel_jobs(hosted.id()) }).await;
+        // The cloud controller must also drain a fork that was never filled.
+        hosted.backup().gate.set_new_fork(false);
         give_up(hosted.group(), term, backups.clock.now()).await
     })
 }

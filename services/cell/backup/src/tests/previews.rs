@@ -1,5 +1,5 @@
-//! Compares previews with the changes that then happen, after random histories in a real registry. No controller runs,
-//! so every difference in the store comes from the request.
+//! Compares previews with the changes that then happen, after random histories in a real registry. Only a fork has a
+//! controller, which writes as early as the gate allows. Every other difference in the store comes from the request.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -105,6 +105,18 @@ impl<'a> Author<'a> {
         if self.has(&key) {
             self.cluster.write([delete_op(&key)]).await;
         }
+    }
+
+    /// Creates a default ServiceAccount, a class and an add-on's object, if the leader's control loops may run.
+    async fn run_controllers(&self) {
+        if !self.cluster.backup.gate.is_open(self.cluster.group.space()) {
+            return;
+        }
+
+        self.create(&Gvr::core("serviceaccounts"), Some("default"), "default", json!({})).await;
+        let classes = Gvr::new("storage.k8s.io", "v1", "storageclasses");
+        self.create(&classes, None, "cloud", json!({"provisioner": "disk.roadstead.dev"})).await;
+        self.create(&Gvr::core("configmaps"), Some("kube-system"), "add-on", json!({})).await;
     }
 
     /// Makes one random change, and returns the key of the object if it has deleted one.
@@ -236,7 +248,9 @@ async fn check_fork(
 
     let group = RaftGroup::in_memory_with(KeySpace::new(KeySpaceLimits::DEFAULT));
     let fork = TestCluster::open(ClusterId::generate(), group, TenantShare::new());
-    Author::bootstrap(&fork).await;
+    fork.backup.gate.set_new_fork(true);
+    let controllers = Author::bootstrap(&fork).await;
+    controllers.run_controllers().await;
     let before = objects(&fork);
     let job = RestoreJob::new(
         case.clone(),
@@ -249,6 +263,8 @@ async fn check_fork(
     let actual = difference(&before, &after);
     assert_eq!(listed(&preview), actual, "{case}");
     assert!(actual.contains(&(ChangeAction::Delete, removed_default())), "{case}");
+    controllers.run_controllers().await;
+    assert!(controllers.has(&StoreKey::new("storageclasses", "cloud")), "{case}: the gate stays closed");
 
     // The fork has no nodes, and each workload needs the Secret of its own name.
     let to_reason = |key: &StoreKey| match &*key.collection {
@@ -319,4 +335,14 @@ async fn a_preview_lists_exactly_the_changes_that_then_happen() {
     let actions: BTreeSet<ChangeAction> = restored.iter().map(|(action, _)| *action).collect();
     assert_eq!(actions.len(), 3, "the restores create, update and delete: {restored:?}");
     assert!(!undeleted.is_empty(), "all undeletes were refused");
+}
+
+#[tokio::test]
+async fn the_deletion_of_an_empty_fork_lets_its_controllers_run() {
+    let (backups, fork, _directory) = start();
+    fork.backup.gate.set_new_fork(true);
+    assert!(!fork.backup.gate.is_open(fork.group.space()));
+
+    restore::cancel(&backups, &fork, fork.group.leader_term().unwrap()).await.unwrap();
+    assert!(fork.backup.gate.is_open(fork.group.space()));
 }

@@ -107,6 +107,10 @@ impl HostedCluster {
     pub(crate) fn reassign(&self, assignment: ClusterAssignment) {
         self.cloud_state.reassign(&assignment);
         self.backup.reread_key();
+        // It is never set again, because a drain may have cleared it.
+        if !assignment.directives.is_new_fork {
+            self.backup.gate.set_new_fork(false);
+        }
         if assignment.hibernated.is_none() && !self.store_only {
             self.allow_loops();
         }

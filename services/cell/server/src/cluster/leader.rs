@@ -44,9 +44,20 @@ pub(crate) async fn run_leader_loops(
     let mut key_changes = hosted.plane.pki_changes();
     let mut keys = signing_keys::leader_keys(&hosted.plane.pki());
     let mut leader_settings = LeaderSettings::of(&hosted.assignment.borrow());
+    let mut term_with_limit = None;
 
     loop {
         let leader_term = *leadership.borrow_and_update();
+        // A fork is filled before its loops start, and its plan's limit already applies to that. The limit is written
+        // only once, because the operator's fork may then raise the quota.
+        if let Some(term) = leader_term
+            && term_with_limit != leader_term
+            && hosted.backup.gate.awaits_fork(hosted.group.space())
+            && Box::pin(storage_limit::write_storage_limit(&hosted, &clock, term)).await.is_ok()
+        {
+            term_with_limit = leader_term;
+        }
+
         // Check the gate after leadership: by then a leader has applied the record of any restore that its
         // predecessor left unfinished.
         let is_gate_open = hosted.backup.gate.is_open(hosted.group.space());

@@ -37,7 +37,8 @@ pub(crate) async fn apply_storage_limit(hosted: Arc<HostedCluster>, clock: Share
     }
 }
 
-async fn write_storage_limit(
+/// Makes one attempt of [`apply_storage_limit`].
+pub(crate) async fn write_storage_limit(
     hosted: &HostedCluster,
     clock: &SharedClock,
     term: Term,

@@ -215,6 +215,7 @@ async fn open_cluster(
         cloud_state,
         tasks,
     })));
+    hosted.backup.gate.set_new_fork(hosted.assignment().directives.is_new_fork);
     settings::apply(&hosted, hosted.assignment()).await;
     cell.apply_access(&hosted);
     cell.update_memory_limit(&hosted);

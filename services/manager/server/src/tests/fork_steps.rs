@@ -3,7 +3,7 @@
 use base_ids::ClusterId;
 use base_net::pki::Ca;
 use dev_fake_cell::{FakeCell, FakeResponse};
-use fleet_model::{Machine, MachineState};
+use fleet_model::{ClusterDirectives, Machine, MachineState};
 use manager_core::settings;
 use manager_db::{DatabaseUrl, ManagerDb, sql};
 use serde_json::{Value, json};
@@ -137,6 +137,10 @@ fn set_copy_progress(cell: &FakeCell, progress: Value) {
     cell.set_query_response("volume_copies", json!([progress]).to_string());
 }
 
+fn is_new_fork(cell: &FakeCell, id: ClusterId) -> Option<bool> {
+    Some(ClusterDirectives::from_json(&cell.assignment(id)?.directives_json).unwrap().is_new_fork)
+}
+
 fn id_of(fork: &TestResponse) -> ClusterId {
     fork.body["cluster"]["id"].as_str().unwrap().parse().unwrap()
 }
@@ -153,6 +157,10 @@ async fn a_fork_is_completed_although_the_manager_stops_at_each_step() {
     assert_eq!(fork.header("roadstead-operation"), Some(operation.as_str()));
     assert_eq!(fork.text("nodes_operation"), operation);
     source.wait_for_operation(&operation, "running", "control plane: ").await;
+    WAIT.assert("the cell holds the fork's control loops", async || {
+        is_new_fork(&source.cell, id) == Some(true)
+    })
+    .await;
 
     source = Box::pin(source.restart(|cell| cell.set_response("RestoreCluster", FakeResponse::Empty))).await;
     source.fleet.wait_for("copy", "/state", json!("ready")).await;
@@ -172,6 +180,7 @@ async fn a_fork_is_completed_although_the_manager_stops_at_each_step() {
 
     source = Box::pin(source.restart(|_| ())).await;
     assert_eq!(source.cell.assignment(id).unwrap().node_pools.len(), 2);
+    WAIT.assert("the fork is no longer new", async || is_new_fork(&source.cell, id) == Some(false)).await;
     source.join_machines(id).await;
     source.wait_for_operation(&operation, "succeeded", "the fork is ready").await;
 }
