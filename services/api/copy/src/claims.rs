@@ -51,6 +51,18 @@ pub mod snapshot_source {
     /// The namespace of the version 5 UUID that is the claim's UID. Its name is one of the two IDs above.
     pub const NONCE: &str = "disk.roadstead.dev/restore-nonce";
     pub(super) const ALL: [&str; 5] = [FROM_SNAPSHOT, COPY_OF, PREVIOUS_FS_TYPE, PREVIOUS_POLICY, NONCE];
+
+    /// Returns the size of a new volume that needs `needed_bytes`, and gets the data of one with `granted_bytes`.
+    ///
+    /// A provider has granted the earlier size, so it meets that provider's minimum and shows its unit. Clouds allocate
+    /// whole GiB, and the provider `local` whole MiB. The planner and the provisioner both round, so a preview is exact.
+    pub fn new_volume_bytes(granted_bytes: u64, needed_bytes: u64) -> u64 {
+        if needed_bytes <= granted_bytes {
+            return granted_bytes;
+        }
+        let unit = if granted_bytes.is_multiple_of(1 << 30) { 1 << 30 } else { 1 << 20 };
+        needed_bytes.checked_next_multiple_of(unit).unwrap_or(needed_bytes)
+    }
 }
 
 /// The name of the CSI driver of cloud volumes.

@@ -9,7 +9,9 @@
 //! A check of the claim's name alone would let a new namespace read the snapshots of an earlier one with that name.
 
 use api_copy::BIND_COMPLETED;
-use api_copy::snapshot_source::{COPY_OF, FROM_SNAPSHOT, NONCE, PREVIOUS_FS_TYPE, PREVIOUS_POLICY};
+use api_copy::snapshot_source::{
+    COPY_OF, FROM_SNAPSHOT, NONCE, PREVIOUS_FS_TYPE, PREVIOUS_POLICY, new_volume_bytes,
+};
 use api_machinery::Document;
 use base_ids::ClusterId;
 use cloud_interface::{ClientToken, ResourceKind, VolumeSpec};
@@ -75,7 +77,8 @@ impl VolumeController {
                     require_block_mode(claim)?;
                 }
 
-                let size_bytes = bytes_at(claim, "spec.resources.requests.storage").max(source.size_bytes);
+                let size_bytes =
+                    new_volume_bytes(source.size_bytes, bytes_at(claim, "spec.resources.requests.storage"));
                 let entry = intent.unwrap_or_else(|| LedgerEntry {
                     token,
                     provider: source.provider,

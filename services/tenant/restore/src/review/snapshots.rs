@@ -8,7 +8,9 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use api_copy::BIND_COMPLETED;
-use api_copy::snapshot_source::{COPY_OF, FROM_SNAPSHOT, NONCE, PREVIOUS_FS_TYPE, PREVIOUS_POLICY};
+use api_copy::snapshot_source::{
+    COPY_OF, FROM_SNAPSHOT, NONCE, PREVIOUS_FS_TYPE, PREVIOUS_POLICY, new_volume_bytes,
+};
 use api_machinery::json::text;
 use api_machinery::{Document, Quantity};
 use serde_json::Value;
@@ -41,7 +43,8 @@ pub fn choose_earlier_snapshots(
     let mut warnings = WarningSet::default();
     for volume in &mut plan.volumes {
         if let Some(claim) = document_at(past, &StoreKey::new(CLAIMS, volume.claim.as_str())) {
-            grow_to_request(volume, &claim);
+            let earlier = document_at(past, &StoreKey::new(VOLUMES, str_at(&claim, "spec.volumeName")));
+            grow_to_request(volume, &claim, &earlier.unwrap_or_default());
         }
         report_choice(volume, &mut warnings);
     }
@@ -81,12 +84,17 @@ fn is_running(pod: &Document) -> bool {
     !str_at(pod, "spec.nodeName").is_empty() && !matches!(str_at(pod, "status.phase"), "Succeeded" | "Failed")
 }
 
-/// A new volume gets the size that its claim requests, if that is above the size of its data.
-fn grow_to_request(volume: &mut PlannedVolume, claim: &Document) {
-    let request =
-        claim.get("spec.resources.requests.storage").and_then(|value| Quantity::from_json(value).ok());
-    let bytes = request.and_then(|request| u64::try_from(request.value()).ok());
-    volume.size_bytes = volume.size_bytes.max(bytes.unwrap_or_default());
+/// A new volume gets the size that its claim requests, if that is above the size of its data. `past` is the earlier
+/// PersistentVolume.
+fn grow_to_request(volume: &mut PlannedVolume, claim: &Document, past: &Document) {
+    let bytes_at = |object: &Document, path: &str| {
+        u64::try_from(Quantity::from_json(object.get(path)?).ok()?.value()).ok()
+    };
+    let request = bytes_at(claim, "spec.resources.requests.storage").unwrap_or_default();
+
+    // During an expansion, the ledger has the requested size, which the provider has not rounded yet.
+    let granted = bytes_at(past, "spec.capacity.storage").unwrap_or(u64::MAX).min(volume.size_bytes);
+    volume.size_bytes = new_volume_bytes(granted, volume.size_bytes.max(request));
 }
 
 fn report_choice(volume: &PlannedVolume, warnings: &mut WarningSet) {
@@ -189,12 +197,12 @@ impl Review<'_> {
         }
 
         // The snapshots of a fork are in its source's ledger.
-        let mut undeleted = Vec::new();
+        let mut undeleted = HashSet::new();
         if !self.is_fork() {
             let chooser =
                 SnapshotChooser::new(self.current, self.past, self.options.allow_inconsistent_volumes);
             let choice = chooser.choose_for_point(&mut planned, self.deleted_volumes, &fates.available);
-            undeleted = choice.undeleted;
+            undeleted.extend(choice.undeleted);
             new_volumes.refusal = choice.refusal;
         }
 
@@ -263,7 +271,7 @@ impl Review<'_> {
     ) {
         self.unbind(key);
         let Some(mut claim) = document_at(&self.desired, key) else { return };
-        grow_to_request(&mut planned, &claim);
+        grow_to_request(&mut planned, &claim, past);
 
         let snapshot_id = planned.snapshot.as_ref().map_or("", |snapshot| &snapshot.id);
         // A fork's copies are deleted with it, however well the source's volumes are protected.

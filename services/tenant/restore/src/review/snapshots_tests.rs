@@ -270,6 +270,34 @@ fn a_restore_keeps_the_mark_of_a_handover() {
 }
 
 #[test]
+fn a_planned_volume_has_the_size_that_its_provider_will_grant() {
+    // Each volume is being expanded. Its ledger entry and its snapshot may have the requested size already.
+    for (capacity, recorded_mib, request, expected_mib) in [
+        ("1Gi", 1024_u64, "100Mi", 1024_u64),
+        ("1Gi", 1024, "1500Mi", 2048),
+        ("1Gi", 1500, "1500Mi", 2048),
+        ("4Gi", 4096, "5G", 5120),
+        ("16Mi", 16, "1Mi", 16),
+        ("16Mi", 16, "20M", 20),
+    ] {
+        let claim = with(&claim(), &[("spec.resources", json!({"requests": {"storage": request}}))]);
+        let volume = with(&cloud_volume(), &[("spec.capacity", json!({"storage": capacity}))]);
+        let mut ledger = [disk(), ready(1)];
+        for ((_, entry), kind) in ledger.iter_mut().zip(["volume", "snapshot"]) {
+            entry["resource"][kind]["sizeBytes"] = json!(recorded_mib << 20);
+        }
+        let state = with_ledger(cluster(&[(CLAIM, claim), (VOLUME, volume)]), &ledger);
+
+        let fork_now = fork(&EntryMap::new(), &state, with_volumes(), NOW);
+        let mut fork_earlier = fork(&EntryMap::new(), &state, with_volumes(), NOW);
+        choose_earlier_snapshots(&mut fork_earlier, &state, &state, &BTreeSet::new(), false);
+        for plan in [restore(&state, &state, with_volumes(), NOW), fork_now, fork_earlier] {
+            assert_eq!(plan.volumes[0].size_bytes, expected_mib << 20, "{capacity} to {request}");
+        }
+    }
+}
+
+#[test]
 fn a_planned_volume_has_the_larger_of_the_sizes_of_its_claim_and_its_snapshot() {
     for (request, expected) in [("2Gi", 2_u64 << 30), ("5", 7)] {
         let claim = with(&claim(), &[("spec.resources", json!({"requests": {"storage": request}}))]);
