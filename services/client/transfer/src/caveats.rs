@@ -20,8 +20,23 @@ const CLOUD_IDENTITIES: [&str; 3] =
 /// The classes of providers' Ingress controllers, which need no IngressClass object.
 const PROVIDER_INGRESS_CLASSES: [&str; 4] = ["alb", "gce", "gce-internal", "azure/application-gateway"];
 
-/// Returns the note about `object`. `skipped` has the objects that the target will lack.
-pub(crate) fn caveat(object: &Value, skipped: &HashSet<ObjectKey>) -> Option<String> {
+/// Returns the first of the `skipped` APIServices that serve custom or external metrics.
+pub(crate) fn skipped_metrics_api(skipped: &HashSet<ObjectKey>) -> Option<&ObjectKey> {
+    let is_metrics_api = |key: &&ObjectKey| {
+        key.kind == "APIService"
+            && (key.name.ends_with(".custom.metrics.k8s.io")
+                || key.name.ends_with(".external.metrics.k8s.io"))
+    };
+    skipped.iter().filter(is_metrics_api).min()
+}
+
+/// Returns the note about `object`. `skipped` has the objects that the target will lack, and `metrics_api` is their
+/// [`skipped_metrics_api`].
+pub(crate) fn caveat(
+    object: &Value,
+    skipped: &HashSet<ObjectKey>,
+    metrics_api: Option<&ObjectKey>,
+) -> Option<String> {
     match built_in_kind(object) {
         "Service" if object["spec"]["type"] == "LoadBalancer" => Some(match str_at(object, "spec.loadBalancerClass") {
             class if has_provider_domain(class) => {
@@ -48,13 +63,9 @@ pub(crate) fn caveat(object: &Value, skipped: &HashSet<ObjectKey>) -> Option<Str
             Some("is enforced only if the target runs the source's network plug-in".to_owned())
         }
         "HorizontalPodAutoscaler" => {
-            let is_metrics_api = |key: &&ObjectKey| {
-                key.kind == "APIService"
-                    && (key.name.ends_with(".custom.metrics.k8s.io") || key.name.ends_with(".external.metrics.k8s.io"))
-            };
             let needs_adapter = |metric: &Value| matches!(text(&metric["type"]), "External" | "Object" | "Pods");
             let needs_adapter = list_at(object, "spec.metrics").iter().any(needs_adapter);
-            let adapter = needs_adapter.then(|| skipped.iter().filter(is_metrics_api).min()).flatten();
+            let adapter = metrics_api.filter(|_| needs_adapter);
             adapter.map(|adapter| format!("may get no metrics, because {adapter} is left out"))
         }
         kind if kind.ends_with("WebhookConfiguration") => {
@@ -74,9 +85,9 @@ fn is_plug_in_policy(object: &Value) -> bool {
     text(&object["kind"]).ends_with("NetworkPolicy") && group_of(object) != "policy.networking.k8s.io"
 }
 
-/// Returns the cause if a workload's pods select nodes by a label that only the source's provider sets, and that none
-/// of the target's `nodes` has.
-pub(crate) fn provider_node_label(workload: &Value, nodes: &[&Value]) -> Option<Cause> {
+/// Returns the cause if a workload's pods select nodes by a label that only the source's provider sets, and that is not
+/// among the target's `node_labels`.
+pub(crate) fn provider_node_label(workload: &Value, node_labels: &HashSet<&str>) -> Option<Cause> {
     let spec = pod_spec(workload)?;
     let terms = list_at(
         spec,
@@ -90,7 +101,7 @@ pub(crate) fn provider_node_label(workload: &Value, nodes: &[&Value]) -> Option<
 
     let label = labels
         .filter(|label| has_provider_domain(label) || *label == "agentpool")
-        .find(|label| nodes.iter().all(|node| node["metadata"]["labels"][*label].is_null()))?;
+        .find(|label| !node_labels.contains(*label))?;
     let message = format!("It needs nodes with the label {label} of the source's provider.");
     Some(Cause::new(BlockReason::MissingNode, message))
 }

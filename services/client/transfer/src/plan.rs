@@ -11,7 +11,7 @@ use api_machinery::json::{str_at, text};
 use serde_json::{Value, json};
 
 use crate::blocked::{find_blocked, name_blocked};
-use crate::caveats::{caveat, lost_safeguard, provider_node_label};
+use crate::caveats::{caveat, lost_safeguard, provider_node_label, skipped_metrics_api};
 use crate::existing::{is_changed, unchanged};
 use crate::holds::hold_back;
 use crate::object::{ObjectKey, built_in_kind, document, group_of, name_of, pod_spec};
@@ -173,7 +173,9 @@ impl TransferPlan {
             ClassMapping::new(&values, &target.storage_classes, &target.csi_drivers, requested)?;
         let added = classes.missing_classes(&values).into_iter().map(PlannedObject::new);
         let brought_groups = brought_groups(&values);
-        let nodes = target.nodes();
+        let labels = target.nodes().into_iter().filter_map(|node| node["metadata"]["labels"].as_object());
+        let node_labels: HashSet<&str> =
+            labels.flat_map(|labels| labels.keys().map(String::as_str)).collect();
 
         // Classes come before their claims, because of their stage.
         let converted = values.into_iter().zip(results);
@@ -199,7 +201,7 @@ impl TransferPlan {
                 }
             }
 
-            planned.obstacles.extend(provider_node_label(object, &nodes));
+            planned.obstacles.extend(provider_node_label(object, &node_labels));
             if built_in_kind(object) == "PersistentVolumeClaim" {
                 let cause = |note: &String| {
                     Cause::new(BlockReason::MissingClaim, format!("Claim {} {note}.", name_of(object)))
@@ -297,6 +299,7 @@ fn convert(objects: Vec<Value>, options: SelectionOptions) -> TransferPlan {
     }
 
     let copied: HashSet<ObjectKey> = selection.objects.iter().map(ObjectKey::of).collect();
+    let metrics_api = skipped_metrics_api(&selection.skipped);
     let mut objects = Vec::new();
     for object in selection.objects {
         let mut planned = PlannedObject::new(object);
@@ -308,7 +311,7 @@ fn convert(objects: Vec<Value>, options: SelectionOptions) -> TransferPlan {
             "PersistentVolumeClaim" => convert_claim(object, &copied),
             _ => {}
         }
-        notes.extend(caveat(object, &selection.skipped));
+        notes.extend(caveat(object, &selection.skipped, metrics_api));
 
         planned.add_notes(notes);
         objects.push(planned);
@@ -321,6 +324,9 @@ fn convert(objects: Vec<Value>, options: SelectionOptions) -> TransferPlan {
 #[cfg(test)]
 #[path = "holds_tests.rs"]
 mod holds_tests;
+#[cfg(test)]
+#[path = "scale_tests.rs"]
+mod scale_tests;
 #[cfg(test)]
 #[path = "plan_tests.rs"]
 mod tests;

@@ -128,6 +128,8 @@ pub(crate) fn select(mut objects: Vec<Value>, options: SelectionOptions) -> Sele
 #[derive(Default)]
 struct SourceIndex {
     positions: HashMap<ObjectKey, usize>,
+    /// The objects of any kind, by their namespace and name.
+    by_name: HashMap<(String, String), Vec<ObjectKey>>,
     /// The Services whose Endpoints a controller writes.
     services_with_selectors: HashSet<ObjectKey>,
     /// The CustomResourceDefinition of each group and kind.
@@ -146,6 +148,7 @@ impl SourceIndex {
         for (position, object) in objects.iter().enumerate() {
             let key = ObjectKey::of(object);
             index.positions.insert(key.clone(), position);
+            index.by_name.entry((key.namespace.clone(), key.name.clone())).or_default().push(key.clone());
             match built_in_kind(object) {
                 "Service" if object["spec"]["selector"].is_object() => {
                     index.services_with_selectors.insert(key);
@@ -236,8 +239,8 @@ impl SourceIndex {
                 // A binding whose parameters are missing can deny every request.
                 let namespace = str_at(object, "spec.paramRef.namespace");
                 let name = str_at(object, "spec.paramRef.name");
-                let is_parameter = |key: &&ObjectKey| key.namespace == namespace && key.name == name;
-                add("has its parameters in", self.positions.keys().filter(is_parameter).cloned().collect());
+                let parameters = self.by_name.get(&(namespace.into(), name.into()));
+                add("has its parameters in", parameters.cloned().unwrap_or_default());
             }
             "MutatingAdmissionPolicy" | "ValidatingAdmissionPolicy" => {
                 let group = group_of(&object["spec"]["paramKind"]);

@@ -62,27 +62,47 @@ impl PodCheck {
 pub(crate) struct WebhookIndex<'a> {
     objects: HashMap<ObjectKey, &'a Value>,
     workloads: Vec<&'a Value>,
+    /// The workloads, by their namespace and the key and value of each label of their pods.
+    by_label: HashMap<[&'a str; 3], Vec<&'a Value>>,
 }
 
 impl<'a> WebhookIndex<'a> {
     pub(crate) fn new(objects: impl Iterator<Item = &'a Value>) -> WebhookIndex<'a> {
         let objects: HashMap<ObjectKey, &Value> =
             objects.map(|object| (ObjectKey::of(object), object)).collect();
-        let workloads = objects.values().copied().filter(|object| pod_spec(object).is_some()).collect();
-        WebhookIndex { objects, workloads }
+        let workloads: Vec<&Value> =
+            objects.values().copied().filter(|object| pod_spec(object).is_some()).collect();
+
+        let mut by_label: HashMap<[&str; 3], Vec<&Value>> = HashMap::new();
+        for &workload in &workloads {
+            for (key, value) in pod_labels(workload).as_object().into_iter().flatten() {
+                by_label
+                    .entry([namespace_of(workload), key.as_str(), text(value)])
+                    .or_default()
+                    .push(workload);
+            }
+        }
+        WebhookIndex { objects, workloads, by_label }
     }
 
     /// Returns the workloads behind a Service, or `None` if its endpoints are not pods.
     pub(crate) fn servers(&self, service: &ObjectKey) -> Option<Vec<&'a Value>> {
-        let spec = &self.objects.get(service)?["spec"];
+        let service: &'a Value = self.objects.get(service).copied()?;
+        let spec = &service["spec"];
         if spec["type"] == "ExternalName" || !spec["selector"].is_object() {
             return None;
         }
 
-        let is_server = |workload: &&Value| {
-            namespace_of(workload) == service.namespace && selects(&spec["selector"], pod_labels(workload))
-        };
-        Some(self.workloads.iter().copied().filter(is_server).collect())
+        // Only the workloads with the selector's rarest label are compared.
+        let labels = spec["selector"].as_object().into_iter().flatten();
+        let lists = labels.map(|(key, value)| {
+            self.by_label
+                .get(&[namespace_of(service), key.as_str(), text(value)])
+                .map(Vec::as_slice)
+                .unwrap_or_default()
+        });
+        let candidates = lists.min_by_key(|list| list.len()).unwrap_or_default().iter().copied();
+        Some(candidates.filter(|workload| selects(&spec["selector"], pod_labels(workload))).collect())
     }
 
     /// Returns the IDs of the webhooks and policies that admit each workload's pods. Other workloads are left out.
@@ -152,8 +172,9 @@ impl<'a> WebhookIndex<'a> {
                 continue;
             }
             for server in self.servers(&service).unwrap_or_default() {
-                needed.insert(ObjectKey::of(server));
-                services.extend(self.named_services(server));
+                if needed.insert(ObjectKey::of(server)) {
+                    services.extend(self.named_services(server));
+                }
             }
         }
 

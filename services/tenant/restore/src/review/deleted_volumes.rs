@@ -1,6 +1,6 @@
 //! Finds the cloud volumes whose deletion began just after a restore point. Their last snapshots have that point's data.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use api_machinery::json::text;
 use store_mvcc::{EntryMap, Revision, StoreKey, StoredEntry};
@@ -11,7 +11,7 @@ use super::ledger::{
 };
 use super::volumes::{VOLUME_ID, VOLUMES, is_cloud, is_deleted_with_claim};
 use super::{documents, str_at};
-use crate::{DeletionTracker, entries_of};
+use crate::{DeletionTracker, entries_of, is_live};
 
 /// A deletion is just after a point if it begins within this time. One command can delete several claims, and other
 /// objects before them.
@@ -25,6 +25,8 @@ pub struct DeletedVolumeSearch {
     tracker: DeletionTracker,
     /// The UIDs of the PersistentVolume and of the claim, by the IDs of the volumes that are not decided yet.
     candidates: BTreeMap<String, [Uuid; 2]>,
+    /// The IDs of the first candidates, by both of their UIDs. A change of one object thus checks only its own volumes.
+    ids_by_uid: HashMap<Uuid, Vec<String>>,
     found: BTreeSet<String>,
     /// The ledger's entries at the point.
     earlier_entries: HashSet<StoreKey>,
@@ -59,9 +61,17 @@ impl DeletedVolumeSearch {
         }
         candidates.retain(|_, uids| !is_doomed(&tracker, uids));
 
+        let mut ids_by_uid: HashMap<Uuid, Vec<String>> = HashMap::new();
+        for (id, uids) in &candidates {
+            for uid in uids {
+                ids_by_uid.entry(*uid).or_default().push(id.clone());
+            }
+        }
+
         DeletedVolumeSearch {
             tracker,
             candidates,
+            ids_by_uid,
             found: BTreeSet::new(),
             earlier_entries: entries_of(past, LEDGER).map(|entry| entry.key.clone()).collect(),
             requested_ms,
@@ -92,12 +102,24 @@ impl DeletedVolumeSearch {
             self.window_end_ms = Some(start_ms.saturating_add(WINDOW_MS));
         }
 
+        let ids = uid.and_then(|uid| self.ids_by_uid.get(&uid)).cloned().unwrap_or_default();
         match (&*key.collection, entry) {
             (LEDGER, Some(entry)) => self.apply_ledger_entry(entry),
             // It went without a last snapshot.
-            (VOLUMES, None) => self.candidates.retain(|_, [volume, _]| Some(*volume) != uid),
+            (VOLUMES, None) => {
+                for id in &ids {
+                    self.candidates.remove(id);
+                }
+            }
             // An admin, a restore or an undelete may have canceled a deletion.
-            (VOLUMES | "persistentvolumeclaims" | "namespaces", Some(_)) if self.is_window_over => {
+            (VOLUMES | "persistentvolumeclaims", Some(_)) if self.is_window_over => {
+                for id in &ids {
+                    if self.candidates.get(id).is_some_and(|uids| !is_doomed(&self.tracker, uids)) {
+                        self.candidates.remove(id);
+                    }
+                }
+            }
+            ("namespaces", Some(namespace)) if self.is_window_over && is_live(namespace) => {
                 self.drop_live_candidates();
             }
             _ => {}
