@@ -26,8 +26,10 @@ const IS_DEFAULT: &str = "storageclass.kubernetes.io/is-default-class";
 const IS_DEFAULT_BETA: &str = "storageclass.beta.kubernetes.io/is-default-class";
 /// Marks a class that an import has created in the image of the default class.
 const FOLLOWS_DEFAULT: &str = "roadstead.dev/follows-default-class";
-/// An annotation of the class `cloud`. It holds a copy of the class that is being deleted and created again, in JSON.
+/// Holds a copy of the class that is being deleted and created again, in JSON. The copy of `cloud` is an annotation of
+/// [`VIEW_ROLE`], and that of any other class is one of `cloud`.
 const PENDING_CLASS: &str = "disk.roadstead.dev/pending-class";
+const VIEW_ROLE: &str = "roadstead:volume-snapshots:view";
 /// An annotation of the CSIDriver, which lacks it if release 0.2.0 or an earlier one has installed it.
 const CREATED_VIEW_ROLE: &str = "disk.roadstead.dev/created-view-role";
 pub(super) const IS_DEFAULT_SNAPSHOT_CLASS: &str = "snapshot.storage.kubernetes.io/is-default-class";
@@ -43,6 +45,7 @@ impl VolumeController {
             return Ok(JobProgress::Done);
         }
 
+        self.create_view_role().await?;
         self.install_storage_class().await?;
         for (kind, plural, scope) in [
             ("VolumeSnapshotClass", "volumesnapshotclasses", "Cluster"),
@@ -54,7 +57,6 @@ impl VolumeController {
 
         let role = snapshot_role("roadstead:volume-snapshots", "edit", &["*"]);
         self.create(&CLUSTER_ROLES, "ClusterRole", role).await?;
-        self.create_view_role().await?;
 
         let class = json!({
             "metadata": {"name": CLASS, "annotations": {IS_DEFAULT_SNAPSHOT_CLASS: "true"}},
@@ -75,11 +77,15 @@ impl VolumeController {
     }
 
     async fn create_view_role(&self) -> Result<(), Status> {
-        let role = snapshot_role("roadstead:volume-snapshots:view", "view", &["get", "list", "watch"]);
+        let role = snapshot_role(VIEW_ROLE, "view", &["get", "list", "watch"]);
         self.create(&CLUSTER_ROLES, "ClusterRole", role).await
     }
 
     async fn install_storage_class(&self) -> Result<(), Status> {
+        let role = self.read(&CLUSTER_ROLES, "", VIEW_ROLE).await?;
+        let mut role = role.ok_or_else(|| Status::internal(format!("the role {VIEW_ROLE} was deleted")))?;
+        self.create_pending_class(&role).await?;
+
         let classes = self.read_all(&CLASSES).await?;
         let replaces_local_path = !self.has_hand_joined_nodes()
             && (classes.is_empty() || classes.iter().any(is_default))
@@ -100,7 +106,7 @@ impl VolumeController {
             // An import by release 0.2.0 has given this name to local volumes.
             Some(imported) if follows_default(imported) => {
                 let class = cloud_class(&metadata, imported.get_str("reclaimPolicy").unwrap_or("Delete"));
-                self.replace_class(imported.clone(), class).await?;
+                role = self.replace_class(&CLUSTER_ROLES, &role, imported.clone(), class).await?;
             }
             // An import has brought the class. It is created again, because it takes over only older claims.
             Some(imported)
@@ -114,10 +120,12 @@ impl VolumeController {
                 }
                 let decision = metadata["annotations"].as_object().cloned().unwrap_or_default();
                 class.object_mut("metadata.annotations").extend(decision);
-                self.replace_class(imported.clone(), class.into_value()).await?;
+                role =
+                    self.replace_class(&CLUSTER_ROLES, &role, imported.clone(), class.into_value()).await?;
             }
             _ => self.create(&CLASSES, "StorageClass", cloud_class(&metadata, "Delete")).await?,
         }
+        self.forget_pending_class(&CLUSTER_ROLES, &role).await?;
 
         let Some(class) = self.read(&CLASSES, "", CLASS).await? else { return Ok(()) };
         let has_taken_over = is_default(&class) || class.annotation(TAKEN_OVER_ANNOTATION).is_some();
@@ -148,12 +156,7 @@ impl VolumeController {
     /// Gives this driver the imported classes that imitate `local-path`. A class's provisioner cannot change, so each is
     /// deleted and created again. The binder then passes its waiting claims to the new provisioner.
     async fn replace_imported_classes(&self, mut cloud: Document) -> Result<(), Status> {
-        // An earlier attempt may have ended between the deletion and the creation.
-        if let Some(pending) =
-            cloud.annotation(PENDING_CLASS).and_then(|text| serde_json::from_str(text).ok())
-        {
-            self.create(&CLASSES, "StorageClass", pending).await?;
-        }
+        self.create_pending_class(&cloud).await?;
 
         for class in self.read_all(&CLASSES).await?.into_iter().filter(follows_default) {
             let mut metadata = json!({"name": class.name()});
@@ -163,24 +166,44 @@ impl VolumeController {
                 }
             }
             let replacement = cloud_class(&metadata, class.get_str("reclaimPolicy").unwrap_or("Delete"));
-            let patch = json!({"metadata": {"annotations": {PENDING_CLASS: replacement.to_string()}}});
-            cloud = self.patch(&CLASSES, &cloud, patch).await?;
-            self.replace_class(class, replacement).await?;
+            cloud = self.replace_class(&CLASSES, &cloud, class, replacement).await?;
         }
+        self.forget_pending_class(&CLASSES, &cloud).await
+    }
 
-        if cloud.annotation(PENDING_CLASS).is_some() {
-            self.patch(&CLASSES, &cloud, json!({"metadata": {"annotations": {PENDING_CLASS: null}}})).await?;
+    /// Completes an earlier attempt that has ended between the deletion of a class and its creation.
+    async fn create_pending_class(&self, holder: &Document) -> Result<(), Status> {
+        match holder.annotation(PENDING_CLASS).and_then(|text| serde_json::from_str(text).ok()) {
+            Some(pending) => self.create(&CLASSES, "StorageClass", pending).await,
+            None => Ok(()),
+        }
+    }
+
+    async fn forget_pending_class(&self, resource: &Gvr, holder: &Document) -> Result<(), Status> {
+        if holder.annotation(PENDING_CLASS).is_some() {
+            self.patch(resource, holder, json!({"metadata": {"annotations": {PENDING_CLASS: null}}})).await?;
         }
         Ok(())
     }
 
-    async fn replace_class(&self, mut class: Document, replacement: Value) -> Result<(), Status> {
+    /// First stores `replacement` in `holder`, which is an object of `resource`. Returns the holder's new version.
+    async fn replace_class(
+        &self,
+        resource: &Gvr,
+        holder: &Document,
+        mut class: Document,
+        replacement: Value,
+    ) -> Result<Document, Status> {
+        let patch = json!({"metadata": {"annotations": {PENDING_CLASS: replacement.to_string()}}});
+        let holder = self.patch(resource, holder, patch).await?;
+
         // A finalizer would keep the name in use, and let the class vanish after the copy is gone.
         if !class.finalizers().is_empty() {
             class = self.patch(&CLASSES, &class, json!({"metadata": {"finalizers": null}})).await?;
         }
         self.delete_object(&CLASSES, &class).await?;
-        self.create(&CLASSES, "StorageClass", replacement).await
+        self.create(&CLASSES, "StorageClass", replacement).await?;
+        Ok(holder)
     }
 
     fn has_hand_joined_nodes(&self) -> bool {

@@ -209,6 +209,40 @@ async fn an_imported_class_named_cloud_becomes_the_default() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_imported_class_named_cloud_keeps_its_settings_if_the_leader_dies_after_deleting_it() {
+    const LOCAL_PATH: &str = "roadstead.dev/local-path";
+    const ROLES: Gvr = Gvr::new("rbac.authorization.k8s.io", "v1", "clusterroles");
+    let imitation = json!({"roadstead.dev/follows-default-class": "true"});
+    for (provisioner, annotations) in [(DRIVER, json!({})), (LOCAL_PATH, imitation)] {
+        let mut cluster = start().await;
+        for (name, provisioner, annotations) in
+            [("local-path", LOCAL_PATH, json!({IS_DEFAULT: "true"})), ("cloud", provisioner, annotations)]
+        {
+            let metadata = json!({"name": name, "annotations": annotations});
+            let class = json!({"metadata": metadata, "provisioner": provisioner, "reclaimPolicy": "Retain"});
+            cluster.api.put(&CLASSES, class);
+        }
+
+        cluster.api.fail_next("create", "storageclasses", api_machinery::Status::internal("busy"));
+        cluster.pool(0);
+        while cluster.api.read(&CLASSES, "", "cloud").is_some() {
+            tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+        }
+        cluster.kill().await;
+        cluster.start_leader();
+        run_for(&cluster, 20).await;
+
+        let read = |name: &str| cluster.api.read(&CLASSES, "", name).unwrap();
+        assert_eq!(read("cloud")["provisioner"], DRIVER, "{provisioner}");
+        assert_eq!(read("cloud")["reclaimPolicy"], "Retain", "{provisioner}");
+        assert_eq!(read("cloud")["metadata"]["annotations"][IS_DEFAULT], "true", "{provisioner}");
+        assert_eq!(read("local-path")["metadata"]["annotations"][IS_DEFAULT], "false", "{provisioner}");
+        let role = cluster.api.read(&ROLES, "", "roadstead:volume-snapshots:view").unwrap();
+        assert!(!role.to_string().contains("pending-class"), "{role}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn every_imported_class_is_replaced() {
     let cluster = start().await;
     for (name, annotation) in [
