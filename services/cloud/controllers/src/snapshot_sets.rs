@@ -9,8 +9,8 @@ use cloud_interface::VolumeCopy;
 
 use crate::ledger::{LedgerEntry, SetConsistency, SnapshotOrigin, SnapshotReason, SnapshotSet};
 
-/// Follows a copy's token in the token of a later attempt, because the earlier snapshot may still be in the ledger.
-pub(crate) const RETRY_INFIX: &str = "-r";
+/// Is between a copy's token and the time, in the token of each attempt. Release 0.2.0 uses the copy's token alone.
+pub(crate) const ATTEMPT_INFIX: &str = "-r";
 
 /// The members of one set that are not being deleted. A snapshot without a set is the only member of its own.
 #[derive(Debug)]
@@ -37,7 +37,7 @@ pub fn is_snapshot_for(entry: &LedgerEntry, copy: &VolumeCopy) -> bool {
     let is_match = match &copy.snapshot_token {
         Some(token) => {
             let suffix = entry.token.as_str().strip_prefix(token.as_str());
-            suffix.is_some_and(|suffix| suffix.is_empty() || suffix.starts_with(RETRY_INFIX))
+            suffix.is_some_and(|suffix| suffix.is_empty() || suffix.starts_with(ATTEMPT_INFIX))
         }
         None => entry.id().is_some() && entry.id() == copy.snapshot_id.as_deref(),
     };

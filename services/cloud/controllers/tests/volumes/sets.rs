@@ -293,12 +293,10 @@ async fn a_broken_volume_without_a_pod_stops_no_other_snapshot() {
     assert_eq!(failure_reason(&cluster, "db-wal"), "SnapshotFailed");
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_failed_member_makes_the_source_of_a_fork_retake_its_set() {
-    let cluster = with_claims().await;
-    start_pod(&cluster).await;
+/// Makes the cluster the source of a fork with both volumes.
+fn request_copies(cluster: &TestCluster) {
     let mut copies = Vec::new();
-    for (index, volume_id) in ids_of(&cluster, ResourceKind::Volume).into_iter().enumerate() {
+    for (index, volume_id) in ids_of(cluster, ResourceKind::Volume).into_iter().enumerate() {
         copies.push(VolumeCopy {
             source: cluster.id,
             claim: ["default/data", "default/db-wal"][index].to_owned(),
@@ -313,8 +311,34 @@ async fn a_failed_member_makes_the_source_of_a_fork_retake_its_set() {
             allow_inconsistent: false,
         });
     }
-    cluster.cloud.snapshot_slowly(true);
     cluster.desired.send_modify(|desired| desired.volume_copies.outgoing = copies);
+}
+
+/// The provider `local` derives a snapshot's ID from its token, and the manager tells attempts apart by their IDs.
+#[tokio::test(start_paused = true)]
+async fn a_set_that_has_left_the_ledger_is_retaken_with_other_tokens() {
+    let cluster = with_claims().await;
+    let mut tokens = std::collections::BTreeSet::new();
+    for _ in 0..2 {
+        request_copies(&cluster);
+        run_for(&cluster, 5).await;
+        expect_set(&cluster, OneMoment, &[]);
+        let taken = cluster.cloud.resources().into_iter().filter(|item| item.kind == ResourceKind::Snapshot);
+        tokens.extend(taken.map(|item| item.client_token));
+
+        cluster.desired.send_modify(|desired| desired.volume_copies.outgoing.clear());
+        run_for(&cluster, 60).await;
+        assert!(cluster.ledger.entries.lock().values().all(|entry| entry.snapshot_origin().is_none()));
+    }
+    assert_eq!(tokens.len(), 4, "{tokens:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_failed_member_makes_the_source_of_a_fork_retake_its_set() {
+    let cluster = with_claims().await;
+    start_pod(&cluster).await;
+    cluster.cloud.snapshot_slowly(true);
+    request_copies(&cluster);
     run_for(&cluster, 5).await;
 
     let earlier = snapshots(&cluster);

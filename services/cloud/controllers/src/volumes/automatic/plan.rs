@@ -9,7 +9,7 @@ use cloud_interface::{ResourceKind, VolumeCopy, VolumeSnapshotSettings};
 use super::retries::reason_of;
 use super::writers::MountingPod;
 use crate::ledger::{LedgerEntry, SetConsistency, SnapshotReason};
-use crate::snapshot_sets::{RETRY_INFIX, RecordedSet, is_snapshot_for, recorded_sets};
+use crate::snapshot_sets::{ATTEMPT_INFIX, RecordedSet, is_snapshot_for, recorded_sets};
 use crate::volumes::resources::fields_of;
 
 /// The time after its retention for which a set stays for a pending claim. Every editor of a namespace can create one.
@@ -193,8 +193,9 @@ pub(super) fn plan_new(inputs: &PlanInputs<'_>) -> Vec<SnapshotRequest> {
             continue;
         }
 
-        let is_used = inputs.entries.iter().any(|entry| entry.token.as_str() == token);
-        let token = if is_used { format!("{token}{RETRY_INFIX}{second}") } else { token.clone() };
+        // An earlier attempt may have left the ledger after the fork was granted its ID, which a provider can derive
+        // from the token.
+        let token = format!("{token}{ATTEMPT_INFIX}{second}");
         add(Some(copy), volume, copy.claim.as_str(), token, SnapshotNeed::Due);
     }
 

@@ -202,11 +202,15 @@ fn a_retained_snapshot_does_not_expire() {
 fn a_fork_has_its_snapshot_for_as_long_as_it_asks() {
     let taken = snapshot("f", Fork, 0, true);
     for (snapshots, outgoing, expected) in [
-        (vec![], vec![copy("v", Some("f"), None)], "take f"),
+        (vec![], vec![copy("v", Some("f"), None)], "take f-rnow"),
         (vec![taken.clone()], vec![copy("v", Some("f"), None)], ""),
         (vec![taken.as_deleting(NOW)], vec![copy("v", Some("f"), None)], "take f-rnow"),
         (vec![snapshot("f-r1", Fork, 0, true)], vec![copy("v", Some("f"), None)], ""),
-        (vec![snapshot("f-10", Fork, 0, true)], vec![copy("v", Some("f-1"), None)], "delete f-10, take f-1"),
+        (
+            vec![snapshot("f-10", Fork, 0, true)],
+            vec![copy("v", Some("f-1"), None)],
+            "delete f-10, take f-1-rnow",
+        ),
         (vec![taken], vec![], "delete f"),
         (vec![snapshot("old", Scheduled, 0, true)], vec![copy("v", None, Some("id-old"))], ""),
         (set("old", Scheduled, 0, OneMoment), vec![copy("v", None, Some("id-old-0"))], ""),
@@ -220,7 +224,7 @@ fn a_fork_has_its_snapshot_for_as_long_as_it_asks() {
         (
             vec![],
             vec![copy("v", Some("f-0"), None), copy("w", Some("f-1"), None), copy("v", Some("g-0"), None)],
-            "take f-0 f-1, take g-0",
+            "take f-0-rnow f-1-rnow, take g-0-rnow",
         ),
     ] {
         let inputs = TestInputs { outgoing, ..one_pod(false) };
@@ -259,7 +263,11 @@ fn a_volume_without_a_pod_does_not_hold_up_the_schedule_of_others() {
     for (inputs, snapshots, expected) in [
         (unmounted("vwz"), vec![], "take auto-z-now, take auto-v-now auto-w-now"),
         (TestInputs { pods: &["vz"], ..unmounted("vz") }, vec![], "take auto-v-now auto-z-now"),
-        (TestInputs { is_hourly: false, outgoing: of_fork, ..unmounted("vz") }, vec![], "take f-0 f-1"),
+        (
+            TestInputs { is_hourly: false, outgoing: of_fork, ..unmounted("vz") },
+            vec![],
+            "take f-0-rnow f-1-rnow",
+        ),
         (unmounted("vw"), slow.clone(), "finish s-0 s-1, take auto-v-now"),
         (one_pod(true), slow, "finish s-0 s-1"),
     ] {
