@@ -76,6 +76,30 @@ fn a_helm_release_moves_from_stock_kubernetes_to_roadstead_and_back() -> Result<
     kubectl.wait_for_output("-n shop get pvc uploads -o jsonpath={.status.phase}", "Bound", TIMEOUT)?;
     let volume = get(&kubectl, "pv pv-uploads")?;
     ensure!(volume["spec"]["persistentVolumeReclaimPolicy"] == "Retain", "{volume}");
+    check_policy_is_guarded(&kubectl)
+}
+
+/// A manifest does not change the reclaim policy, and a user can after removing the annotation.
+fn check_policy_is_guarded(kubectl: &Kubectl) -> Result<()> {
+    let patch = |manager: &str| {
+        let change = r#"{"spec":{"persistentVolumeReclaimPolicy":"Delete"}}"#;
+        let output = "-o=jsonpath={.spec.persistentVolumeReclaimPolicy}";
+        let args =
+            ["patch", "pv/pv-uploads", "--dry-run=server", "--field-manager", manager, "-p", change, output];
+        kubectl.ok_with(&args, "")
+    };
+
+    let by_hand = patch("kubectl-patch");
+    let is_explained = |error: &anyhow::Error| format!("{error:#}").contains("first remove the annotation");
+    ensure!(by_hand.as_ref().is_err_and(is_explained), "{by_hand:?}");
+
+    let can_mutate = kubectl.ok("get mutatingadmissionpolicies.v1.admissionregistration.k8s.io").is_ok();
+    let applied = patch("helm");
+    let is_kept = applied.as_ref().is_ok_and(|policy| policy.trim() == "Retain");
+    ensure!(is_kept || (!can_mutate && applied.as_ref().is_err_and(is_explained)), "{applied:?}");
+
+    kubectl.ok("annotate pv pv-uploads roadstead.dev/retained-by-copy-")?;
+    ensure!(patch("kubectl-patch")?.trim() == "Delete");
     Ok(())
 }
 

@@ -67,6 +67,10 @@ pub mod snapshot_source {
 
 /// The name of the CSI driver of cloud volumes.
 pub const CLOUD_DRIVER: &str = "disk.roadstead.dev";
+/// The annotations that make a StorageClass the default. Their value is `true`.
+pub const DEFAULT_CLASS_ANNOTATIONS: [&str; 2] =
+    ["storageclass.kubernetes.io/is-default-class", "storageclass.beta.kubernetes.io/is-default-class"];
+const LEGACY_CLASS_ANNOTATION: &str = "volume.beta.kubernetes.io/storage-class";
 const CLOUD_CLASS: &str = "cloud";
 const LOCAL_PATH_PROVISIONER: &str = "roadstead.dev/local-path";
 const NO_PROVISIONER: &str = "kubernetes.io/no-provisioner";
@@ -113,7 +117,7 @@ pub fn request_empty_volume(
     provisioner_of: impl Fn(&str) -> Option<String>,
 ) {
     // A class in the legacy annotation takes precedence, and cannot change.
-    let legacy_class = claim.annotation("volume.beta.kubernetes.io/storage-class");
+    let legacy_class = claim.annotation(LEGACY_CLASS_ANNOTATION);
     let may_change_class = legacy_class.is_none();
     let mut provisioner = legacy_class.or(claim.get_str("spec.storageClassName")).and_then(&provisioner_of);
 
@@ -143,6 +147,18 @@ pub fn request_empty_volume(
         remove_field(claim, "dataSource");
         remove_field(claim, "dataSourceRef");
     }
+}
+
+/// Returns true if one of a cluster's `classes` gives an unbound claim a new volume.
+pub(crate) fn is_provisioned<'a>(claim: &Document, mut classes: impl Iterator<Item = &'a Document>) -> bool {
+    let name = claim.annotation(LEGACY_CLASS_ANNOTATION).or(claim.get_str("spec.storageClassName"));
+    let is_its_class = |class: &Document| match name {
+        Some(name) => class.name() == name,
+        None => DEFAULT_CLASS_ANNOTATIONS.iter().any(|key| class.annotation(key) == Some("true")),
+    };
+
+    claim.get("spec.selector").is_none()
+        && classes.any(|class| is_its_class(class) && class.get_str("provisioner") != Some(NO_PROVISIONER))
 }
 
 /// Removes a field of the claim's spec, and records its first value.

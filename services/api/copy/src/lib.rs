@@ -30,6 +30,7 @@ mod object;
 pub mod resume;
 mod state;
 mod storage;
+mod switch;
 #[cfg(test)]
 mod tests;
 mod tokens;
@@ -37,9 +38,9 @@ mod webhooks;
 mod work;
 
 pub use claims::{
-    BIND_COMPLETED, BINDING_ANNOTATIONS, CLOUD_DRIVER, IGNORE_DATA_SOURCE_ANNOTATION,
-    ORIGINAL_VOLUME_ANNOTATION, TAKEN_OVER_ANNOTATION, original_fields, request_empty_volume,
-    snapshot_source, unbind_claim,
+    BIND_COMPLETED, BINDING_ANNOTATIONS, CLOUD_DRIVER, DEFAULT_CLASS_ANNOTATIONS,
+    IGNORE_DATA_SOURCE_ANNOTATION, ORIGINAL_VOLUME_ANNOTATION, TAKEN_OVER_ANNOTATION, original_fields,
+    request_empty_volume, snapshot_source, unbind_claim,
 };
 pub use custom_work::{CUSTOM_WORK, CustomWork, suspend_switch};
 pub use kind::{Consent, CopyKind, CopyRules};
@@ -57,6 +58,7 @@ pub use storage::{
     DeletionPolicy, RETAINED_ANNOTATION, hold_claim, is_reserved, protect_source, reserve_volume,
     retain_volume, share_volume,
 };
+pub use switch::SuspendSwitch;
 pub use tokens::{is_automatic_token, is_join_token, is_token_secret, renew_token};
 pub use webhooks::{
     AWAITS_SERVER_ANNOTATION, ServiceName, admission_webhooks, awaited_servers, called_services,

@@ -10,7 +10,7 @@ use crate::object::{ANNOTATIONS, api_group, built_in_kind, remove_key, set_key};
 use crate::state::is_declared;
 
 /// An object with this annotation keeps its [`DeletionPolicy`], unless `kubectl patch` or `kubectl edit` changes it. The
-/// value is `true`. Stock Kubernetes ignores it.
+/// value is `true`. In stock Kubernetes, the admission policies of a load enforce it.
 pub const RETAINED_ANNOTATION: &str = "roadstead.dev/retained-by-copy";
 
 const CLAIM_UID: &str = "spec.claimRef.uid";
@@ -40,7 +40,7 @@ pub struct DeletionPolicy {
     /// The name of the field. Unlike a path, it may contain dots.
     pub key: &'static str,
     /// `None` for a list of allowed actions, which retains the resource if it lacks `Delete`.
-    retaining_value: Option<&'static str>,
+    pub retaining_value: Option<&'static str>,
 }
 
 impl DeletionPolicy {

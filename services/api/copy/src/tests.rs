@@ -25,6 +25,14 @@ fn every_kind_of_copy_suspends_unfinished_work() {
         |policy: &str, phase: &str| json!({"spec": {"restartPolicy": policy}, "status": {"phase": phase}});
     let complete = json!({"status": {"conditions": [{"type": "Complete", "status": "True"}]}});
 
+    let run = |status: &str| json!({"status": {"conditions": [{"type": "Succeeded", "status": status}]}});
+    let ray_job =
+        |state: &str| object("ray.io/v1", "RayJob", json!({"status": {"jobDeploymentStatus": state}}));
+    let scaled_job = |paused: Value| {
+        let metadata = json!({"annotations": {"autoscaling.keda.sh/paused": paused}});
+        object("keda.sh/v1alpha1", "ScaledJob", json!({"metadata": metadata}))
+    };
+
     // The columns are in the order of `CopyKind::ALL`.
     for (work, expected) in [
         (object("batch/v1", "Job", json!({})), [true; 5]),
@@ -38,6 +46,15 @@ fn every_kind_of_copy_suspends_unfinished_work() {
         (object("argoproj.io/v1alpha1", "Workflow", json!({"status": {"phase": "Running"}})), [true; 5]),
         (object("argoproj.io/v1alpha1", "Workflow", json!({"status": {"phase": "Error"}})), [false; 5]),
         (object("kubeflow.org/v1", "PyTorchJob", json!({})), [true; 5]),
+        (object("tekton.dev/v1", "PipelineRun", run("Unknown")), [true; 5]),
+        (object("tekton.dev/v1", "PipelineRun", json!({"spec": {"status": "Cancelled"}})), [false; 5]),
+        (object("tekton.dev/v1", "TaskRun", run("True")), [false; 5]),
+        (object("tekton.dev/v1", "TaskRun", run("False")), [false; 5]),
+        (ray_job("Running"), [true; 5]),
+        (ray_job("Complete"), [false; 5]),
+        (scaled_job(Value::Null), [true, false, false, true, true]),
+        (scaled_job("false".into()), [true, false, false, true, true]),
+        (scaled_job("true".into()), [false; 5]),
         (object("velero.io/v1", "Schedule", json!({})), [true, false, false, true, true]),
     ] {
         let is_suspended = |kind: CopyKind| {
@@ -47,6 +64,25 @@ fn every_kind_of_copy_suspends_unfinished_work() {
             is_held && copy.label(SUSPENDED_LABEL).is_some()
         };
         assert_eq!(CopyKind::ALL.map(is_suspended), expected, "{work:?}");
+    }
+}
+
+#[test]
+fn a_tekton_run_is_pending_without_a_start_time_or_else_canceled() {
+    for (kind, outcome, expected, has_start_time) in [
+        ("PipelineRun", "Unknown", "PipelineRunPending", false),
+        ("PipelineRun", "False", "Cancelled", true),
+        ("TaskRun", "Unknown", "TaskRunPending", false),
+        ("TaskRun", "True", "TaskRunCancelled", true),
+    ] {
+        let conditions = json!([{"type": "Succeeded", "status": outcome}]);
+        let status = json!({"startTime": "2020-01-01T00:00:00Z", "conditions": conditions});
+        let mut run = object("tekton.dev/v1", kind, json!({"status": status}));
+        suspend_finished_work(&mut run);
+        suspend_work(&mut run, CopyKind::Import.rules());
+
+        assert_eq!(run.get_str("spec.status"), Some(expected));
+        assert_eq!(run.get("status.startTime").is_some(), has_start_time, "{expected}");
     }
 }
 

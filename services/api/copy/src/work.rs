@@ -30,7 +30,7 @@ pub fn has_finished(object: &Document) -> bool {
 
 /// Returns true unless the workload is suspended or is being deleted.
 pub fn is_active(workload: &Document) -> bool {
-    workload.get(suspend_switch(workload)) != Some(&Value::Bool(true)) && !workload.is_deleting()
+    !suspend_switch(workload).is_set(workload) && !workload.is_deleting()
 }
 
 /// Returns true for a Job or its like, or a pod that is not restarted once it has succeeded, that has not finished.
@@ -61,7 +61,7 @@ pub fn suspend_finished_work(object: &mut Document) {
         object.set("status.phase", phase);
         add_gate(object, "spec", SUSPENDED_LABEL);
     } else {
-        object.set(suspend_switch(object), true);
+        suspend_switch(object).stop(object);
     }
 }
 
@@ -77,8 +77,8 @@ pub fn suspend_work(object: &mut Document, rules: CopyRules) -> bool {
         built_in_kind(object) == "CronJob" || CustomWork::of(object).is_some_and(|work| work.is_schedule);
     let switch = suspend_switch(object);
     match built_in_kind(object) {
-        _ if is_schedule && rules.suspends_cron_jobs => object.set(switch, true),
-        "" if is_unfinished_work(object) => object.set(switch, true),
+        _ if is_schedule && rules.suspends_cron_jobs => switch.suspend(object),
+        "" if is_unfinished_work(object) => switch.suspend(object),
         "Job" if is_unfinished_work(object) => {
             object.set("spec.suspend", true);
             // Its `activeDeadlineSeconds` count from when it is resumed.

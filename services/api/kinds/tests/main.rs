@@ -76,8 +76,8 @@ const NOT_FIELDS: &[&str] = &[
     // Fields of the CSI snapshotter's custom resources.
     "spec.deletionPolicy status.boundVolumeSnapshotContentName status.readyToUse status.snapshotHandle",
     "spec.source.volumeSnapshotContentName spec.volumeSnapshotRef.namespace spec.volumeSnapshotRef.uid",
-    // Fields of the custom resources of Crossplane and Kubeflow.
-    "spec.forProvider spec.managementPolicies spec.runPolicy.suspend",
+    // Fields of the custom resources of Crossplane, Kubeflow and KubeRay.
+    "spec.forProvider spec.managementPolicies spec.runPolicy status.jobDeploymentStatus",
     // Fields of the ledger of cloud resources.
     "deleting claim createdAt isBlock isReady phase.created.id provider volumeId",
     "resource.volume.sizeBytes resource.volume.zone",

@@ -337,3 +337,79 @@ fn a_claim_remembers_the_volume_that_its_manifest_names() {
         assert_eq!(annotation(copy_of(&plan, "data"), api_copy::ORIGINAL_VOLUME_ANNOTATION), expected);
     }
 }
+
+#[test]
+fn an_operator_waits_for_the_webhooks_of_the_pods_that_it_may_create() {
+    let client = json!({"service": {"namespace": "tools", "name": "operator"}});
+    let own_webhooks = json!([{"clientConfig": client, "rules": [{"apiGroups": ["example.com"]}]}]);
+
+    for (case, scope, verb, has_injector, is_gated) in [
+        ("in all namespaces", "", "create", true, true),
+        ("where the webhook applies", "mesh", "*", true, true),
+        ("in another namespace", "shop", "create", true, false),
+        ("only reads", "", "list", true, false),
+        ("may have to create the server", "", "create", false, false),
+    ] {
+        let rules = json!([{"apiGroups": ["batch"], "resources": ["jobs"], "verbs": [verb]}]);
+        let grant = json!({
+            "roleRef": {"kind": "ClusterRole", "name": "runner"},
+            "subjects": [{"kind": "ServiceAccount", "namespace": "tools", "name": "default"}],
+        });
+        let mut source = application();
+        source
+            .retain(|object| has_injector || object["kind"] != "Deployment" || name_of(object) != "injector");
+        source.extend([
+            workload("Deployment", "tools/operator", json!({})),
+            service("tools/operator"),
+            object(ADMISSION, "ValidatingWebhookConfiguration", "widgets", json!({"webhooks": own_webhooks})),
+            object(RBAC, "ClusterRole", "runner", json!({"rules": rules})),
+            match scope {
+                "" => object(RBAC, "ClusterRoleBinding", "runner", grant),
+                _ => object(RBAC, "RoleBinding", &format!("{scope}/runner"), grant),
+            },
+        ]);
+
+        let plan = plan_for(&source, &[], &PlanOptions::default()).unwrap();
+        let held = holds(plan.objects.iter().map(|planned| &planned.object));
+        assert_eq!(held.iter().any(|line| line == "operator: gated awaits-webhook"), is_gated, "{case}");
+    }
+}
+
+#[test]
+fn a_load_first_guards_the_storage_of_its_source_or_refuses() {
+    let spec = json!({
+        "deletionPolicy": "Delete", "source": {"snapshotHandle": "snap-1"},
+        "volumeSnapshotRef": {"name": "seed", "uid": "source-uid"},
+    });
+    let source = vec![
+        declared(core("PersistentVolume", "share", json!({"spec": {"nfs": {}}}))),
+        declared(object(
+            "snapshot.storage.k8s.io/v1",
+            "VolumeSnapshotContent",
+            "seed",
+            json!({"spec": spec}),
+        )),
+    ];
+    let load = PlanOptions { with_volumes: true, ..PlanOptions::default() };
+    let error = plan_for(&source, &[], &load).unwrap_err();
+    assert!(error.to_string().contains("no ValidatingAdmissionPolicies"), "{error}");
+
+    let mut target = target_for(&source, &[]);
+    for (policy, expected) in [("ValidatingAdmissionPolicy", 4), ("MutatingAdmissionPolicy", 8)] {
+        let kinds = [policy.to_owned(), format!("{policy}Binding")];
+        target.kinds.extend(kinds.map(|kind| (ADMISSION.to_owned(), kind)));
+
+        let loaded = plan(source.clone(), &target, &load).unwrap();
+        let content = &copy_of(&loaded, "seed")["spec"];
+        assert_eq!(content["deletionPolicy"], "Retain");
+        assert_eq!(content["volumeSnapshotRef"], json!({"name": "seed"}));
+
+        let objects: Vec<Value> = loaded.objects.into_iter().map(|planned| planned.object).collect();
+        assert_eq!(objects.iter().take_while(|object| Stage::of(object) == Stage::Guards).count(), expected);
+        let (file, _) = export(objects, 1, false);
+        assert_eq!(list_at(&file, "items").len(), source.len(), "an export has no guards");
+    }
+
+    let imported = plan(source, &target, &PlanOptions::default()).unwrap();
+    assert!(imported.objects.iter().all(|planned| !is_guard(&planned.object)));
+}

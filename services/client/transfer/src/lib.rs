@@ -7,8 +7,8 @@
 //! [`resume_copy`] lifts the holds of a copy in a cluster that is reached without a fleet.
 //!
 //! `selection` follows the references between objects, `portable` removes what ties an object to its source, `storage`
-//! maps classes and volumes, and `holds` keeps the copy from acting a second time. `blocked` and `caveats` name what will
-//! not work. These are pure functions.
+//! maps classes and volumes, and `holds` keeps the copy from acting a second time. `guards` keeps it from deleting its
+//! source's storage. `blocked` and `caveats` name what will not work. These are pure functions.
 //!
 //! Not here: the data in volumes, and the rules that all kinds of copy share (`api-copy`).
 
@@ -16,9 +16,11 @@ mod api;
 mod blocked;
 mod caveats;
 mod existing;
+mod guards;
 mod holds;
 mod kubeconfig;
 mod object;
+mod operators;
 mod plan;
 mod portable;
 mod providers;

@@ -13,9 +13,11 @@ use serde_json::{Value, json};
 use crate::blocked::{find_blocked, name_blocked};
 use crate::caveats::{caveat, lost_safeguard, provider_node_label, skipped_metrics_api};
 use crate::existing::{is_changed, unchanged};
+use crate::guards::{guards_for, is_guard};
 use crate::holds::hold_back;
 use crate::object::{ObjectKey, built_in_kind, document, group_of, name_of, pod_spec};
 use crate::portable::make_portable;
+use crate::providers::is_snapshot;
 use crate::report::{TransferOutcome, TransferResult};
 use crate::selection::{SelectionOptions, select};
 use crate::storage::{ClassMapping, convert_claim, convert_volume};
@@ -73,6 +75,8 @@ impl TransferPlan {
 /// The order in which objects are created.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Stage {
+    /// Nothing is written to a target that refuses these.
+    Guards,
     Definitions,
     /// A Service without an address of its own must not be given one that a later Service has.
     Services,
@@ -88,7 +92,8 @@ pub(crate) enum Stage {
 }
 
 impl Stage {
-    pub(crate) const ALL: [Stage; 8] = [
+    pub(crate) const ALL: [Stage; 9] = [
+        Stage::Guards,
         Stage::Definitions,
         Stage::Services,
         Stage::State,
@@ -101,6 +106,7 @@ impl Stage {
 
     pub(crate) fn of(object: &Value) -> Stage {
         match built_in_kind(object) {
+            _ if is_guard(object) => Stage::Guards,
             "Namespace"
             | "CustomResourceDefinition"
             | "PriorityClass"
@@ -147,7 +153,8 @@ pub fn export(objects: Vec<Value>, revision: u64, include_kube_system: bool) -> 
 /// Plans the transfer of `objects`, which are all objects of a cluster or the items of an export.
 ///
 /// # Errors
-/// Fails if `options` names a StorageClass that the target does not have.
+/// Fails if `options` names a StorageClass that the target does not have, or if the target of a load cannot guard the
+/// source's storage.
 pub fn plan(objects: Vec<Value>, target: &TargetFacts, options: &PlanOptions) -> Result<TransferPlan> {
     let PlanOptions { include_kube_system, with_volumes, consent, .. } = *options;
     let kind = if with_volumes { CopyKind::Load } else { CopyKind::Import };
@@ -157,6 +164,10 @@ pub fn plan(objects: Vec<Value>, target: &TargetFacts, options: &PlanOptions) ->
     plan.adapt_to(target, &options.storage_classes)?;
     hold_back(&mut plan.objects, target, kind.rules(), consent);
     plan.postpone_webhooks(target);
+    // The target of an import is a cluster of the fleet, which needs no guard.
+    if kind == CopyKind::Load {
+        plan.add_guards(target)?;
+    }
     plan.mark_existing(target);
 
     let blocked = find_blocked(&plan.objects, target);
@@ -186,7 +197,10 @@ impl TransferPlan {
             if !target.serves(object) && !brought_groups.contains(group_of(object)) {
                 let reason =
                     format!("the target does not serve this kind in {}", text(&object["apiVersion"]));
-                self.left_out.push(TransferResult::new(object, TransferOutcome::Failed, reason));
+                // Such a target cannot delete the snapshot either.
+                let outcome =
+                    if is_snapshot(object) { TransferOutcome::Skipped } else { TransferOutcome::Failed };
+                self.left_out.push(TransferResult::new(object, outcome, reason));
                 continue;
             }
 
@@ -212,6 +226,20 @@ impl TransferPlan {
             planned.add_notes(notes.changes.iter().chain(&notes.obstacles));
             self.objects.push(planned);
         }
+        Ok(())
+    }
+
+    fn add_guards(&mut self, target: &TargetFacts) -> Result<()> {
+        let guards = guards_for(self.objects.iter().map(|planned| &planned.object), target)?;
+        let mut objects: Vec<PlannedObject> = guards.into_iter().map(PlannedObject::new).collect();
+        for guard in &mut objects {
+            guard
+                .result
+                .add_detail("is added, so that no manifest makes the target delete what the source uses");
+        }
+
+        objects.append(&mut self.objects);
+        self.objects = objects;
         Ok(())
     }
 

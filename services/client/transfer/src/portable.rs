@@ -16,7 +16,7 @@ use crate::object::{
     OWNERS_ANNOTATION, ObjectKey, annotate, annotation, built_in_kind, edit, items_mut, namespace_of,
     owners_of, remove, retain_items, set,
 };
-use crate::providers::has_provider_domain;
+use crate::providers::{has_provider_domain, is_snapshot};
 
 /// The prefixes of finalizers that the source's own controllers have added. The target's add theirs.
 const SOURCE_FINALIZERS: [&str; 6] = [
@@ -75,6 +75,12 @@ pub(crate) fn make_portable(object: &mut Value, copied: &HashSet<ObjectKey>) -> 
             });
         }
         "Service" => remove_injected_class(object),
+        // A content must bind to the snapshot that its manifest creates in the target.
+        "" if is_snapshot(object) => {
+            for reference in ["/spec/volumeSnapshotRef", "/spec/volumeGroupSnapshotRef"] {
+                remove(object, reference, &["resourceVersion", "uid"]);
+            }
+        }
         // The source may be a fork. A transfer waits for the server, so its webhook needs no exception.
         "MutatingWebhookConfiguration" | "ValidatingWebhookConfiguration" => {
             remove(object, "/metadata/annotations", &[AWAITS_SERVER_ANNOTATION]);

@@ -14,6 +14,7 @@ use api_machinery::Document;
 use api_machinery::json::{items, list_at, str_at, text};
 use serde_json::Value;
 
+use crate::guards::is_guard;
 use crate::object::{
     ADMISSION_GROUP, ObjectKey, RBAC_GROUP, annotation, built_in_kind, document, edit, group_of, label,
     name_of, namespace_of, owners_of, pod_spec,
@@ -195,7 +196,10 @@ impl SourceIndex {
             add("is in", vec![ObjectKey::new("", "Namespace", "", &key.namespace)]);
         }
         let definition = self.definitions.get(&(key.group.clone(), key.kind.clone()));
-        add("is defined by", definition.cloned().into_iter().collect());
+        // The target brings its own snapshot API.
+        if !providers::is_snapshot(object) {
+            add("is defined by", definition.cloned().into_iter().collect());
+        }
         for service in webhooks::called_services(object) {
             add("is served by", vec![service]);
         }
@@ -258,7 +262,7 @@ impl SourceIndex {
     }
 }
 
-fn role_of(binding: &Value) -> ObjectKey {
+pub(crate) fn role_of(binding: &Value) -> ObjectKey {
     let kind = str_at(binding, "roleRef.kind");
     let namespace = if kind == "Role" { namespace_of(binding) } else { "" };
     ObjectKey::new(RBAC_GROUP, kind, namespace, str_at(binding, "roleRef.name"))
@@ -272,6 +276,7 @@ fn is_generated(object: &Value, document: &Document) -> bool {
     let controller = owners_of(object).into_iter().find(|owner| owner["controller"] == true);
 
     is_runtime_state(document)
+        || is_guard(object)
         || (is_default_of_control_plane(object) && !is_declared(document))
         || (controller.is_some() && GENERATED_KINDS.contains(&kind))
         || !label(object, "kube-aggregator.kubernetes.io/automanaged").is_empty()
@@ -311,6 +316,13 @@ fn is_record_of_work(work: &Document) -> bool {
         && work.get("spec.ttlSecondsAfterFinished").is_none()
 }
 
+/// Returns true for the content of a snapshot that a manifest names. It moves with the policy `Retain`, because its
+/// manifest would otherwise create it in the target, and with a policy that can delete the source's snapshot.
+fn is_declared_content(snapshot: &Document) -> bool {
+    let sources = ["spec.source.snapshotHandle", "spec.source.groupSnapshotHandles"];
+    is_declared(snapshot) && sources.into_iter().any(|path| snapshot.get(path).is_some())
+}
+
 /// Returns the reason why `object` does not move, whatever else does.
 fn exclusion(object: &Value, options: SelectionOptions) -> Option<Exclusion> {
     let with_dependents = |reason: &str| Some(Exclusion::WithDependents(reason.to_owned()));
@@ -333,7 +345,9 @@ fn exclusion(object: &Value, options: SelectionOptions) -> Option<Exclusion> {
         {
             return with_dependents("is only for users of the source's provider");
         }
-        _ if providers::is_snapshot(object) => "refers to a snapshot of the source",
+        _ if providers::is_snapshot(object) && !is_declared_content(&document) => {
+            "refers to a snapshot of the source"
+        }
         "PersistentVolume" => storage::volume_exclusion(object, options.with_volumes)?,
         _ if is_temporary_hook(&document) => "belongs to a Helm hook, and would make the next upgrade fail",
         _ if has_finished(&document) && !is_record_of_work(&document) => "has finished, and would run again",

@@ -10,8 +10,8 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use anyhow::{Context, Result};
 use api_copy::{
-    BINDING_ANNOTATIONS, IGNORE_DATA_SOURCE_ANNOTATION, ORIGINAL_VOLUME_ANNOTATION, TAKEN_OVER_ANNOTATION,
-    is_declared, is_reserved,
+    BINDING_ANNOTATIONS, DEFAULT_CLASS_ANNOTATIONS, IGNORE_DATA_SOURCE_ANNOTATION,
+    ORIGINAL_VOLUME_ANNOTATION, TAKEN_OVER_ANNOTATION, is_declared, is_reserved,
 };
 use api_machinery::json::{list_at, str_at, text};
 use serde_json::{Value, json};
@@ -25,8 +25,6 @@ use crate::providers::{
 };
 
 const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
-const DEFAULT_CLASS_ANNOTATIONS: [&str; 2] =
-    ["storageclass.kubernetes.io/is-default-class", "storageclass.beta.kubernetes.io/is-default-class"];
 /// Makes a class give cloud volumes once its cluster has a node pool. The cloud controllers read it.
 const FOLLOWS_DEFAULT_CLASS: &str = "roadstead.dev/follows-default-class";
 

@@ -20,7 +20,7 @@ pub struct TargetFacts {
     pub(crate) kinds: HashSet<(String, String)>,
     pub(crate) storage_classes: Vec<Value>,
     pub(crate) csi_drivers: Vec<String>,
-    /// Its objects of the source's kinds, and those that decide whether pods and webhooks start.
+    /// Its objects of the source's kinds, its admission policies, and those that decide whether pods and webhooks start.
     pub(crate) existing: HashMap<ObjectKey, Value>,
 }
 
@@ -43,9 +43,10 @@ impl TargetFacts {
                     let plural = text(&resource["name"]);
                     let kind = (api_version.clone(), text(&resource["kind"]).to_owned());
                     let affects_start = blocked::RESOURCES.contains(&plural) || plural == "endpointslices";
+                    let may_be_guard = kind.1.contains("AdmissionPolicy");
 
                     if !plural.contains('/')
-                        && (source_kinds.contains(&kind) || (is_built_in && affects_start))
+                        && (source_kinds.contains(&kind) || (is_built_in && (affects_start || may_be_guard)))
                     {
                         // The user may be allowed to create what they cannot list. The writer then finds the objects.
                         let listed = list_latest(target, &api_version, &kind.1, plural, None).await;

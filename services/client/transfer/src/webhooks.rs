@@ -2,6 +2,8 @@
 //!
 //! An object that could block its own server is created only once its Service has a ready endpoint. Creating a webhook
 //! with the policy `Ignore` and switching it later would leave it open if the user never returned.
+//!
+//! An operator waits for the webhooks of the pods that it may create. It cannot if their servers need it.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
@@ -12,7 +14,8 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
 
-use crate::object::{ADMISSION_GROUP, ObjectKey, built_in_kind, document, namespace_of, pod_spec};
+use crate::object::{ADMISSION_GROUP, ObjectKey, built_in_kind, document, group_of, namespace_of, pod_spec};
+use crate::operators::PodCreators;
 use crate::target::TargetFacts;
 
 fn service_key(service: ServiceName) -> ObjectKey {
@@ -105,19 +108,35 @@ impl<'a> WebhookIndex<'a> {
         Some(candidates.filter(|workload| selects(&spec["selector"], pod_labels(workload))).collect())
     }
 
-    /// Returns the IDs of the webhooks and policies that admit each workload's pods. Other workloads are left out.
+    /// Returns the IDs of the webhooks and policies that admit each workload's pods, or the pods that it may create. Other
+    /// workloads are left out.
     pub(crate) fn webhooks_by_workload(&self, target: &TargetFacts) -> HashMap<ObjectKey, Vec<String>> {
-        let checks: Vec<PodCheck> =
-            self.objects.values().flat_map(|object| self.pod_checks(object)).collect();
+        // An operator may be the one to create a server that the plan lacks, so it cannot wait for that webhook.
+        let mut checks: Vec<(PodCheck, bool)> = Vec::new();
+        for object in self.objects.values().filter(|object| group_of(object) == ADMISSION_GROUP) {
+            let needed = self.needed_services(awaited_services(object));
+            let has_servers =
+                needed.iter().filter_map(|service| self.servers(service)).all(|pods| !pods.is_empty());
+            checks.extend(self.pod_checks(object).into_iter().map(|check| (check, has_servers)));
+        }
+        let creators = PodCreators::new(&self.objects);
 
         let mut found = HashMap::new();
         for workload in &self.workloads {
             let namespace = self.namespace_labels(namespace_of(workload), target);
             let pod = string_map(pod_labels(workload));
-            let matching = checks
-                .iter()
-                .filter(|check| check.namespaces.matches(&namespace) && check.pods.matches(&pod));
-            let ids: BTreeSet<String> = matching.map(|check| check.id.clone()).collect();
+            let scopes = creators.namespaces(workload);
+
+            let mut ids = BTreeSet::new();
+            for (check, has_servers) in &checks {
+                let admits_own_pods = check.namespaces.matches(&namespace) && check.pods.matches(&pod);
+                let is_checked = |scope: &&str| {
+                    scope.is_empty() || check.namespaces.matches(&self.namespace_labels(scope, target))
+                };
+                if admits_own_pods || (*has_servers && scopes.iter().any(is_checked)) {
+                    ids.insert(check.id.clone());
+                }
+            }
             if !ids.is_empty() {
                 found.insert(ObjectKey::of(workload), Vec::from_iter(ids));
             }
@@ -160,27 +179,32 @@ impl<'a> WebhookIndex<'a> {
         labels
     }
 
-    /// Returns the workloads that cannot wait for webhooks: the servers of webhooks and aggregated APIs, the parts of the
-    /// cluster itself, and the workloads behind the Services that a server's settings name.
+    /// Returns the workloads that cannot wait for webhooks: the parts of the cluster itself, the servers of conversion
+    /// webhooks, those that the transfer [waits for](awaited_services), and the workloads that these servers need.
     pub(crate) fn needed_by_servers(&self) -> HashSet<ObjectKey> {
-        let mut services: Vec<ObjectKey> =
-            self.objects.values().flat_map(|object| called_services(object)).collect();
-        let mut visited = HashSet::new();
-        let mut needed = HashSet::new();
-        while let Some(service) = services.pop() {
-            if !visited.insert(service.clone()) {
-                continue;
-            }
-            for server in self.servers(&service).unwrap_or_default() {
-                if needed.insert(ObjectKey::of(server)) {
-                    services.extend(self.named_services(server));
-                }
-            }
-        }
+        let services = self.objects.values().flat_map(|object| match built_in_kind(object) {
+            "CustomResourceDefinition" => called_services(object),
+            _ => awaited_services(object),
+        });
+        let services = self.needed_services(services.collect());
+        let servers = services.iter().filter_map(|service| self.servers(service)).flatten();
 
         let system =
             self.workloads.iter().copied().filter(|workload| is_part_of_cluster(&document(workload)));
-        needed.extend(system.map(ObjectKey::of));
+        servers.chain(system).map(ObjectKey::of).collect()
+    }
+
+    /// Returns `services`, those that the settings of their servers name, and so on.
+    fn needed_services(&self, mut services: Vec<ObjectKey>) -> HashSet<ObjectKey> {
+        let mut needed = HashSet::new();
+        while let Some(service) = services.pop() {
+            if !needed.insert(service.clone()) {
+                continue;
+            }
+            for server in self.servers(&service).unwrap_or_default() {
+                services.extend(self.named_services(server));
+            }
+        }
         needed
     }
 

@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use api_copy::{AWAITS_WEBHOOK_GATE, admission_webhooks, has_gate};
 use api_machinery::json::{items, list_at, str_at, text};
 use futures::future::BoxFuture;
@@ -63,7 +63,7 @@ pub struct TransferReport {
 /// the servers of webhooks and aggregated APIs.
 ///
 /// # Errors
-/// Fails if the target cannot be reached.
+/// Fails if the target cannot be reached, or refuses the policies that guard the source's storage.
 pub fn apply(
     target: &KubernetesClient,
     plan: TransferPlan,
@@ -81,10 +81,19 @@ pub fn apply(
             if stage == Stage::Extensions {
                 objects = writer.wait_for_servers(objects, timeout).await;
             }
+            let earlier_results = writer.results.len();
             writer
                 .create_all(objects)
                 .await
                 .context("failed to reach the target; repeat the command to continue")?;
+            if stage == Stage::Guards
+                && let Some(TransferResult { kind, name, detail, .. }) = writer.results.get(earlier_results)
+            {
+                bail!(
+                    "nothing was copied, because the target refuses {kind} {name}, which keeps it from deleting what \
+                     the source uses: {detail}"
+                );
+            }
             writer.finish_all().await;
         }
 

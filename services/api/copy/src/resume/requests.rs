@@ -79,8 +79,8 @@ const BUILT_IN: &[Resource] = &[
     Resource::new("v1", "Pod", "pods"),
 ];
 
-/// The fields that a plan reads of an object that is neither marked nor a volume, apart from its scheduling gates.
-const READ_FIELDS: [&str; 14] = [
+/// The fields that a plan reads of an object that is neither marked, a volume nor a class, apart from its scheduling gates.
+const READ_FIELDS: [&str; 13] = [
     "apiVersion",
     "kind",
     "metadata.deletionTimestamp",
@@ -90,7 +90,6 @@ const READ_FIELDS: [&str; 14] = [
     "metadata.ownerReferences",
     "metadata.resourceVersion",
     "metadata.uid",
-    "provisioner",
     "spec.nodeName",
     "spec.volumes",
     "status.observedGeneration",
@@ -101,7 +100,7 @@ const READ_FIELDS: [&str; 14] = [
 pub fn trim(mut object: Document) -> Document {
     let is_marked =
         [HELD_LABEL, SUSPENDED_LABEL, REPLACES_LABEL].iter().any(|label| object.label(label).is_some());
-    if is_marked || object.kind() == "PersistentVolume" {
+    if is_marked || matches!(object.kind(), "PersistentVolume" | "StorageClass") {
         return object;
     }
 

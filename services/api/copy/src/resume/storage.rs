@@ -11,7 +11,9 @@ use api_machinery::json::str_at;
 use serde_json::json;
 
 use super::{Action, FIELD_MANAGER, HoldReason, ResumeOptions, ResumePlan};
-use crate::claims::{BIND_COMPLETED, TAKEN_OVER_ANNOTATION, request_empty_volume, unbind_claim};
+use crate::claims::{
+    BIND_COMPLETED, TAKEN_OVER_ANNOTATION, is_provisioned, request_empty_volume, unbind_claim,
+};
 use crate::marks::{Hold, LOST_VOLUME_ANNOTATION};
 use crate::object::{
     ANNOTATIONS, LABELS, built_in_kind, controller_uid, field_managers, remove_key, set_key,
@@ -30,6 +32,7 @@ const MANAGED_FIELDS: &str = "metadata.managedFields";
 const RECORDED_CLAIM: &str = "data.claim";
 
 const GETS_EMPTY_VOLUME: &str = "It gets a new, empty volume. No storage is deleted.";
+const WAITS_FOR_VOLUME: &str = "No StorageClass provisions it, so it waits until you create a PersistentVolume for it. No storage is deleted.";
 
 fn of_kind<'a>(objects: &'a [Document], kind: &'static str) -> impl Iterator<Item = &'a Document> {
     objects.iter().filter(move |object| built_in_kind(object) == kind)
@@ -95,6 +98,13 @@ impl ResumePlan {
         let volumes = index(objects, VOLUME);
         let classes = index(objects, "StorageClass");
         let provisioner_of = |name: &str| Some(classes.get(&("", name))?.get_str("provisioner")?.to_owned());
+        let promise = |claim: &Document| {
+            if is_provisioned(claim, classes.values().copied()) {
+                GETS_EMPTY_VOLUME
+            } else {
+                WAITS_FOR_VOLUME
+            }
+        };
         let users = pods_by_claim(objects);
         let bound_volumes = volumes_by_claim(objects);
         let has_consent = options.consent.replace_lost_volumes;
@@ -110,7 +120,7 @@ impl ResumePlan {
             if !has_consent {
                 self.report(claim, HoldReason::LostVolume, false, "Its data is gone, or was not copied.");
             } else if claim.annotation(LOST_VOLUME_ANNOTATION) != Some(volume_name(claim)) {
-                self.release_claim(claim);
+                self.release_claim(claim, promise(claim));
             } else if let Some(obstacle) = pods.iter().copied().find_map(obstacle) {
                 self.report(claim, HoldReason::LostVolume, false, &obstacle);
             } else {
@@ -119,7 +129,7 @@ impl ResumePlan {
                 let mut new = replacement(claim, claim.namespace(), claim.uid());
                 request_empty_volume(&mut new, driver, provisioner_of);
 
-                self.report(claim, HoldReason::LostVolume, true, GETS_EMPTY_VOLUME);
+                self.report(claim, HoldReason::LostVolume, true, promise(&new));
                 let bound = bound_volumes.get(claim.uid()).map(Vec::as_slice).unwrap_or_default();
                 if !self.retain_volumes(volume, bound) {
                     self.delete_claim(claim, new, record, pods);
@@ -133,7 +143,7 @@ impl ResumePlan {
             let claim = claims.get(&(record.namespace(), recorded.name())).copied();
             match claim {
                 None if has_consent => {
-                    self.report(&recorded, HoldReason::LostVolume, true, GETS_EMPTY_VOLUME);
+                    self.report(&recorded, HoldReason::LostVolume, true, promise(&recorded));
                     let mut body = recorded.clone();
                     body.remove(MANAGED_FIELDS);
                     self.push(&recorded, Action::Create(body));
@@ -153,10 +163,12 @@ impl ResumePlan {
 
     /// Undoes [`hold_claim`](crate::hold_claim) for a claim without a volume. One that the user has released and filled
     /// keeps its volume. The label goes last, so that the next plan finds the claim.
-    fn release_claim(&mut self, claim: &Document) {
+    ///
+    /// `promise` is the message for a claim that has no volume yet.
+    fn release_claim(&mut self, claim: &Document, promise: &str) {
         let is_lost = claim.get_str("status.phase") == Some("Lost");
         let has_volume = !is_lost && !volume_name(claim).is_empty();
-        let message = if has_volume { "It has a volume already, and keeps it." } else { GETS_EMPTY_VOLUME };
+        let message = if has_volume { "It has a volume already, and keeps it." } else { promise };
         self.report(claim, HoldReason::LostVolume, true, message);
 
         if !has_volume && claim.annotation(BIND_COMPLETED).is_some() {

@@ -443,3 +443,58 @@ fn suspended_custom_work_is_listed_and_resumed() {
         assert!(is_active(&resumed) && resumed.label(SUSPENDED_LABEL).is_none(), "{resumed:?}");
     }
 }
+
+#[test]
+fn a_run_that_its_user_has_canceled_stays_canceled() {
+    let run = with(suspended("PipelineRun"), json!({"spec": {"status": "Cancelled"}}));
+    assert_eq!(resumed(vec![run], "")[0].get_str("spec.status"), Some("Cancelled"));
+}
+
+#[test]
+fn a_ray_job_loses_the_status_that_its_suspension_has_caused() {
+    for (message, expected) in [
+        ("a RayJob with shutdownAfterJobFinishes set to false is not allowed to be suspended", None),
+        ("backoffLimit must be a positive integer", Some("ValidationFailed")),
+    ] {
+        let status = json!({"jobDeploymentStatus": "ValidationFailed", "message": message});
+        let job = with(suspended("RayJob"), json!({"status": status}));
+        assert!(next_step(std::slice::from_ref(&job), "--share-volumes").is_done());
+
+        let after = resumed(vec![job], "").remove(0);
+        assert!(is_active(&after) && after.label(SUSPENDED_LABEL).is_none(), "{after:?}");
+        assert_eq!(after.get_str("status.jobDeploymentStatus"), expected);
+    }
+}
+
+#[test]
+fn an_empty_volume_is_promised_only_if_a_class_provisions_it() {
+    let class = |name: &str, provisioner: &str| {
+        with(
+            object("StorageClass", name),
+            json!({"metadata": {"namespace": null}, "provisioner": provisioner}),
+        )
+    };
+    let default =
+        json!({"metadata": {"annotations": {"storageclass.kubernetes.io/is-default-class": "true"}}});
+
+    for (spec, has_default, is_promised) in [
+        (json!({"storageClassName": "fast"}), false, true),
+        (json!({}), true, true),
+        (json!({}), false, false),
+        (json!({"storageClassName": ""}), true, false),
+        (json!({"storageClassName": "manual"}), true, false),
+        (json!({"storageClassName": "missing"}), true, false),
+        (json!({"storageClassName": "fast", "selector": {"matchLabels": {"disk": "a"}}}), true, false),
+    ] {
+        let claim = with(object("PersistentVolumeClaim", "data"), json!({"spec": spec}));
+        let claim = edited(claim, |claim| hold_claim(claim, Hold::LostVolume, CopyKind::Import.rules()));
+        let fast =
+            with(class("fast", "csi.example.com"), if has_default { default.clone() } else { json!({}) });
+
+        let objects = [claim, fast, class("manual", "kubernetes.io/no-provisioner")];
+        let message = next_step(&objects, "--replace-lost-volumes").resumed.remove(0).message;
+        let expected =
+            if is_promised { "a new, empty volume" } else { "until you create a PersistentVolume" };
+        assert!(message.contains(expected), "{spec}: {message}");
+    }
+}

@@ -7,10 +7,10 @@ use std::collections::{HashMap, HashSet};
 
 use api_machinery::Document;
 use jiff::Timestamp;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::{HoldReason, ResumeOptions, ResumePlan};
-use crate::custom_work::{CustomWork, suspend_switch};
+use crate::custom_work::{CustomWork, REFUSAL_FIELDS, has_refused_suspension, suspend_switch};
 use crate::marks::{
     AWAITS_WEBHOOK_GATE, EMPTY_VOLUME_GATE, Hold, SHARED_VOLUME_GATE, SUSPENDED_LABEL, WORKLOAD_GATES,
     awaited_webhooks, has_gate, remove_gate, ungate_workload, webhook_id,
@@ -53,9 +53,19 @@ impl ResumePlan {
             let is_scheduled_again = object.kind() == "CronJob" && !is_active(object) && is_active(&resumed);
             if is_scheduled_again && may_catch_up(object, options.now) {
                 self.patch_status(object, json!({"lastScheduleTime": format!("{:.0}", options.now)}));
+            } else if options.consent.run_jobs && has_refused_suspension(object) {
+                self.end_refusal(object);
             } else {
                 self.edit(object, |object| *object = resumed);
             }
+        }
+    }
+
+    /// Makes a RayJob valid, and then removes its final status. The label stays, so that the next plan finds the job.
+    fn end_refusal(&mut self, job: &Document) {
+        if !self.edit(job, |job| suspend_switch(job).resume(job)) {
+            let fields = REFUSAL_FIELDS.into_iter().map(|field| (field.to_owned(), Value::Null));
+            self.patch_status(job, Value::Object(fields.collect()));
         }
     }
 
@@ -169,6 +179,11 @@ pub fn resume_work(object: &mut Document) {
     remove_gate(object, SUSPENDED_LABEL);
     let has_switch = matches!(built_in_kind(object), "CronJob" | "Job") || CustomWork::of(object).is_some();
     if has_switch && Hold::of(object) != Some(Hold::Gated) {
-        object.set(suspend_switch(object), false);
+        suspend_switch(object).resume(object);
+    }
+    if has_refused_suspension(object) {
+        for field in REFUSAL_FIELDS {
+            remove_key(object, "status", field);
+        }
     }
 }

@@ -27,15 +27,16 @@ pub(crate) fn keep_suspended(
 ) {
     let Some(label) = old.label(SUSPENDED_LABEL) else { return };
     let switch = suspend_switch(old);
+    let path = switch.path();
     let is_by_hand = RESUMING_MANAGERS.contains(&manager)
-        || (!APPLYING_MANAGERS.contains(&manager) && patch.is_some_and(|patch| sets_only(patch, switch)));
+        || (!APPLYING_MANAGERS.contains(&manager) && patch.is_some_and(|patch| sets_only(patch, &path)));
     if is_active(old) || !is_active(new) || is_by_hand {
         return;
     }
 
-    new.set(switch, true);
+    switch.suspend(new);
     new.object_mut("metadata.labels").insert(SUSPENDED_LABEL.to_owned(), label.into());
-    if let Some(field) = switch.strip_prefix("spec.") {
+    if let ["spec", field] = path[..] {
         disown(new, field);
     }
 }
@@ -43,14 +44,15 @@ pub(crate) fn keep_suspended(
 /// Returns true for a merge patch or a JSON patch of the field at `path` alone.
 ///
 /// A strategic merge patch does not count, because `kubectl apply` sends one with only the fields that differ.
-fn sets_only(patch: &PatchRequest, path: &str) -> bool {
+fn sets_only(patch: &PatchRequest, path: &[&str]) -> bool {
     match patch {
         PatchRequest::Merge(body) => path
-            .split('.')
-            .try_fold(body, |value, name| value.as_object().filter(|fields| fields.len() == 1)?.get(name))
+            .iter()
+            .try_fold(body, |value, name| value.as_object().filter(|fields| fields.len() == 1)?.get(*name))
             .is_some(),
         PatchRequest::Json(Value::Array(operations)) => {
-            let pointer = format!("/{}", path.replace('.', "/"));
+            let names: Vec<String> = path.iter().map(|name| name.replace('/', "~1")).collect();
+            let pointer = format!("/{}", names.join("/"));
             operations.iter().all(|operation| operation["op"] == "test" || operation["path"] == pointer)
         }
         _ => false,
