@@ -68,6 +68,10 @@ pub enum LedgerResource {
         /// `None` until the controller has seen the volume's claim.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         owner: Option<Box<VolumeOwner>>,
+        /// The time of another volume's last snapshot, since which no node has had this one. A restore learns from it
+        /// which last snapshots are from one moment. `None` if the volume may have had a writer since the latest one.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        idle_since: Option<Timestamp>,
     },
     /// If it has a VolumeSnapshotContent, the entry's token is the UID of that.
     Snapshot {
@@ -110,6 +114,9 @@ pub struct SnapshotOrigin {
     /// The file system that the PersistentVolume named. Empty if that is not known.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub fs_type: String,
+    /// The volume's `idle_since` when the snapshot was taken. It counts only for a last snapshot.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub idle_since: Option<Timestamp>,
 }
 
 /// The snapshots that are taken, retried and deleted together. Each member has this record, and the same `created_at`.
@@ -276,6 +283,17 @@ impl LedgerEntry {
     pub(crate) fn balancer_settings(&self) -> Option<&BalancerSettings> {
         let LedgerResource::Balancer { settings, .. } = &self.resource else { return None };
         settings.as_deref()
+    }
+    /// Returns `None` for other resources than volumes, and for a volume that may have a writer.
+    pub fn idle_since(&self) -> Option<Timestamp> {
+        let LedgerResource::Volume { idle_since, .. } = &self.resource else { return None };
+        *idle_since
+    }
+    /// Has no effect on other resources than volumes.
+    pub(crate) fn set_idle_since(&mut self, time: Option<Timestamp>) {
+        if let LedgerResource::Volume { idle_since, .. } = &mut self.resource {
+            *idle_since = time;
+        }
     }
     /// Returns `None` for other resources than snapshots.
     pub fn snapshot_origin(&self) -> Option<&SnapshotOrigin> {

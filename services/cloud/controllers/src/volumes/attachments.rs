@@ -127,6 +127,10 @@ impl VolumeController {
             {
                 *owner = Some(Box::new(current));
             }
+            // This is recorded before a node can get the volume.
+            if !objects.attachments.is_empty() {
+                entry.set_idle_since(None);
+            }
 
             let size_bytes = fields_of(&entry).size_bytes;
             let retain = objects.volumes.iter().any(is_retained);

@@ -142,7 +142,8 @@ impl VolumeController {
                 let (provider, zone) = self.choose_zone(selected, &class)?;
                 let retain = str_at(&class, "reclaimPolicy") == "Retain";
                 let claim = format!("{}/{}", claim.namespace(), claim.name());
-                let resource = LedgerResource::Volume { claim, size_bytes, zone, retain, owner: None };
+                let resource =
+                    LedgerResource::Volume { claim, size_bytes, zone, retain, owner: None, idle_since: None };
                 LedgerEntry {
                     token,
                     provider,

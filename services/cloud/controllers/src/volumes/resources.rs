@@ -225,9 +225,14 @@ impl VolumeController {
 
                 let owner = UNKNOWN_OWNER.to_owned();
                 let resource = match kind {
-                    ResourceKind::Volume => {
-                        LedgerResource::Volume { claim: owner, size_bytes, zone, retain: true, owner: None }
-                    }
+                    ResourceKind::Volume => LedgerResource::Volume {
+                        claim: owner,
+                        size_bytes,
+                        zone,
+                        retain: true,
+                        owner: None,
+                        idle_since: None,
+                    },
                     _ => LedgerResource::Snapshot { snapshot: owner, size_bytes, retain: true, origin: None },
                 };
                 let phase = LedgerPhase::Created { id: id.clone(), at: self.context.now() };

@@ -88,6 +88,7 @@ impl VolumeController {
                         zone: source.zone,
                         retain: claim.annotation(PREVIOUS_POLICY) == Some("Retain"),
                         owner: None,
+                        idle_since: None,
                     },
                     phase: LedgerPhase::Intended,
                     created_at: self.context.now(),

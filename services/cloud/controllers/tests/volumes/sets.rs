@@ -390,3 +390,54 @@ async fn a_last_snapshot_has_the_uid_of_its_namespace_and_not_that_of_a_later_on
     let actual: Vec<&str> = origins.map(|origin| origin.namespace_uid.as_str()).collect();
     assert_eq!(actual, [expected.as_str()]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_last_snapshot_records_whether_its_volume_was_idle_since_that_of_another() {
+    for (story, expected) in
+        [("idle", true), ("detached late", true), ("kept by a pod", false), ("attached again", false)]
+    {
+        let mut cluster = with_machine().await;
+        cluster.desired.send_modify(|desired| desired.volume_snapshots.before_deletion = true);
+        let data = bound_claim(&cluster, "data").await;
+        let wal = bound_claim(&cluster, "wal").await;
+        let node = node_name(&cluster);
+        let release = |cluster: &TestCluster, claim: &str, volume: &str| {
+            // With this time, the wait for detachments never ends by itself.
+            let status = json!({"phase": "Released", "lastPhaseTransitionTime": "2999-01-01T00:00:00Z"});
+            cluster.api.remove(&CLAIMS, "default", claim);
+            edit(cluster, &VOLUMES, volume, |object| object["status"] = status);
+        };
+
+        if story == "kept by a pod" {
+            let spec =
+                json!({"nodeName": node, "volumes": [{"persistentVolumeClaim": {"claimName": "wal"}}]});
+            cluster.api.put(&PODS, json!({"metadata": {"name": "db", "namespace": "default"}, "spec": spec}));
+        }
+        if matches!(story, "detached late" | "kept by a pod") {
+            attach(&cluster, &wal, &node);
+        }
+        run_for(&cluster, 5).await;
+        release(&cluster, "data", &data);
+        run_for(&cluster, 10).await;
+        assert_eq!(snapshots(&cluster).len(), usize::from(story != "detached late"), "{story}");
+
+        cluster.fail_over().await;
+        if story == "attached again" {
+            attach(&cluster, &wal, &node);
+        }
+        run_for(&cluster, 5).await;
+        if story != "idle" {
+            cluster.api.delete(&ATTACHMENTS, None, &node, DeleteOptions::default()).await.unwrap();
+        }
+        run_for(&cluster, 60).await;
+        release(&cluster, "wal", &wal);
+        run_for(&cluster, 30).await;
+
+        let entries = cluster.ledger.entries.lock();
+        let last_of = |claim: &str| {
+            entries.values().find(|entry| entry.snapshot_origin().is_some() && entry.name() == claim).unwrap()
+        };
+        let actual = last_of("default/wal").snapshot_origin().unwrap().idle_since;
+        assert_eq!(actual, expected.then_some(last_of("default/data").created_at), "{story}");
+    }
+}

@@ -10,6 +10,7 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use api_machinery::json::text;
 use base_fair_cpu::pace;
 use jiff::Timestamp;
+use serde_json::Value;
 use store_mvcc::{EntryMap, Revision};
 
 use super::claim_groups::claim_groups;
@@ -101,7 +102,7 @@ enum Moment {
     Set(String),
     /// A member of a set that is not.
     SeparateSet,
-    /// A last snapshot. Its volume had no writer.
+    /// A last snapshot. Its volume had no writer, but the pod's other volumes may have had one.
     Last,
     /// A requested snapshot, or a scheduled one of release 0.2.0.
     Unrelated,
@@ -113,6 +114,8 @@ struct Snapshot {
     volume: PlannedVolume,
     id: String,
     taken_at: Timestamp,
+    /// The volume of a last snapshot has had no writer from this time on.
+    idle_since: Timestamp,
     moment: Moment,
     /// True if the past state had the snapshot, and all others of its set.
     is_earlier: bool,
@@ -132,7 +135,16 @@ impl Snapshot {
             snapshot: None,
         };
         let taken_at = text(&entry.body["createdAt"]).parse().unwrap_or_default();
-        Snapshot { volume, id: entry.id.clone(), taken_at, moment, is_earlier, recorded_at: entry.modified }
+        let idle_since = idle_since(origin).unwrap_or(taken_at);
+        Snapshot {
+            volume,
+            id: entry.id.clone(),
+            taken_at,
+            idle_since,
+            moment,
+            is_earlier,
+            recorded_at: entry.modified,
+        }
     }
 
     fn planned(&self, is_consistent: bool, is_latest: bool) -> PlannedVolume {
@@ -140,6 +152,11 @@ impl Snapshot {
             PlannedSnapshot { id: self.id.clone(), taken_at: self.taken_at, is_consistent, is_latest };
         PlannedVolume { snapshot: Some(snapshot), ..self.volume.clone() }
     }
+}
+
+/// Reads the ledger's record of a volume, or the origin of a snapshot.
+fn idle_since(record: &Value) -> Option<Timestamp> {
+    text(&record["idleSince"]).parse().ok()
 }
 
 /// The outcome of [`SnapshotChooser::choose_for_point`], apart from the snapshots.
@@ -154,8 +171,8 @@ pub(super) struct PointChoice {
 pub(super) struct SnapshotChooser {
     /// Newest first, by the name of their claim and the ID of their volume.
     snapshots: HashMap<(String, String), Vec<Snapshot>>,
-    /// The IDs of all resources that exist.
-    existing: HashSet<String>,
+    /// The IDs of all resources that exist, each with the time since which it is a volume without a writer.
+    existing: HashMap<String, Option<Timestamp>>,
     groups: Vec<Vec<String>>,
     allows_inconsistent: bool,
 }
@@ -163,11 +180,11 @@ pub(super) struct SnapshotChooser {
 impl SnapshotChooser {
     pub(super) fn new(current: &EntryMap, past: &EntryMap, allows_inconsistent: bool) -> SnapshotChooser {
         let earlier: HashSet<String> = created_entries(past).map(|entry| entry.id).collect();
-        let mut existing = HashSet::new();
+        let mut existing = HashMap::new();
         let mut usable = Vec::new();
         let mut sets: HashMap<String, Vec<CreatedEntry>> = HashMap::new();
         for entry in created_entries(current) {
-            existing.insert(entry.id.clone());
+            existing.insert(entry.id.clone(), idle_since(&entry.body["resource"]["volume"]));
             let origin = snapshot_origin(&entry.body);
             // A snapshot for a fork is deleted within moments, so no user can rely on it.
             if origin["isReady"] != true || origin["reason"] == FOR_FORK {
@@ -207,12 +224,12 @@ impl SnapshotChooser {
     }
 
     /// Gives `volumes` the snapshots for the past state: the latest before it, or the last ones of those in `deleted`.
-    /// `unchanged` has the other claims that keep their present contents.
+    /// `unchanged` has the IDs of the volumes that keep their present contents unless they are in `volumes`, by claim.
     pub(super) fn choose_for_point(
         &self,
         volumes: &mut [PlannedVolume],
         deleted: &BTreeSet<String>,
-        unchanged: &HashSet<String>,
+        unchanged: &HashMap<String, String>,
     ) -> PointChoice {
         let positions: HashMap<String, usize> =
             volumes.iter().enumerate().map(|(position, volume)| (volume.claim.clone(), position)).collect();
@@ -227,32 +244,46 @@ impl SnapshotChooser {
                 group.iter().filter_map(|claim| Some(volumes[*positions.get(claim)?].clone())).collect();
             let lists: Vec<&[Snapshot]> =
                 members.iter().map(|volume| self.snapshots_of(&volume.claim, &volume.volume_id)).collect();
-            let has_unchanged =
-                group.iter().any(|claim| !positions.contains_key(claim) && unchanged.contains(claim));
+            let others = group.iter().filter(|claim| !positions.contains_key(*claim));
+            let kept_until = self.written_until(others.filter_map(|claim| unchanged.get(claim)));
 
             let is_recoverable = |(volume, list): (&PlannedVolume, &&[Snapshot])| {
                 deleted.contains(&volume.volume_id)
-                    && (next_last(list).is_some() || self.existing.contains(&volume.volume_id))
+                    && (next_last(list).is_some() || self.existing.contains_key(&volume.volume_id))
             };
-            if members.iter().zip(&lists).all(is_recoverable) {
+            let is_deleted = members.iter().zip(&lists).all(is_recoverable);
+
+            // A volume that has no last snapshot yet would come back with its present contents.
+            let lasts: Vec<&Snapshot> = lists.iter().filter_map(|list| next_last(list)).collect();
+            let waiting = members.iter().zip(&lists).filter(|(_, list)| next_last(list).is_none());
+            let waiting_until = self.written_until(waiting.map(|(volume, _)| &volume.volume_id));
+            let are_lasts_consistent = is_one_moment(&lasts, kept_until.max(waiting_until));
+            let are_lasts_allowed = are_lasts_consistent || self.allows_inconsistent;
+            if is_deleted && are_lasts_allowed {
                 for (volume, list) in members.iter().zip(&lists) {
                     match next_last(list) {
-                        Some(last) => volumes[positions[&volume.claim]] = last.planned(true, true),
+                        Some(last) => {
+                            volumes[positions[&volume.claim]] = last.planned(are_lasts_consistent, true)
+                        }
                         None => undeleted.push(volume.claim.clone()),
                     }
                 }
                 continue;
             }
 
-            match self.choose(filtered(&lists, |snapshot| snapshot.is_earlier), has_unchanged) {
+            match self.choose(filtered(&lists, |snapshot| snapshot.is_earlier), kept_until) {
                 Some(chosen) if chosen.iter().all(|volume| self.is_allowed(volume)) => {
-                    for volume in chosen {
+                    for mut volume in chosen {
+                        if is_deleted && let Some(snapshot) = &mut volume.snapshot {
+                            snapshot.is_latest = false;
+                        }
                         let position = positions[&volume.claim];
                         volumes[position] = volume;
                     }
                     continue;
                 }
                 Some(chosen) => inconsistent.extend(chosen.into_iter().map(|volume| volume.claim)),
+                None if is_deleted => inconsistent.extend(members.iter().map(|volume| volume.claim.clone())),
                 None => {
                     let bare = members
                         .iter()
@@ -261,7 +292,9 @@ impl SnapshotChooser {
                     missing.extend(bare.map(|(volume, _)| volume.claim.clone()));
                 }
             }
-            other = other.max(self.other_point(&lists, has_unchanged));
+            let has_lasts = are_lasts_allowed && lasts.len() == lists.len();
+            let fallback = if has_lasts { OtherPoint::BeforeDeletion(None) } else { OtherPoint::NotYet };
+            other = other.max(self.first_usable_point(&lists, kept_until).map_or(fallback, OtherPoint::From));
         }
 
         let refusal = if !missing.is_empty() {
@@ -273,12 +306,12 @@ impl SnapshotChooser {
         PointChoice { undeleted, refusal }
     }
 
-    /// Returns the latest data of the volumes that are `gone`. Both maps are by claim, and `gone` has the volumes' IDs.
+    /// Returns the latest data of the volumes that are `gone`. Both maps have the volumes' IDs, by claim.
     /// The caller checks [`Self::is_allowed`].
     pub(super) fn choose_latest(
         &self,
         gone: &HashMap<String, String>,
-        unchanged: &HashSet<String>,
+        unchanged: &HashMap<String, String>,
     ) -> HashMap<String, PlannedVolume> {
         let mut chosen = HashMap::new();
         for group in &self.groups {
@@ -288,7 +321,8 @@ impl SnapshotChooser {
             let lists: Vec<Vec<&Snapshot>> =
                 lists.filter(|list| !list.is_empty()).map(|list| list.iter().collect()).collect();
 
-            let volumes = self.choose(lists, group.iter().any(|claim| unchanged.contains(claim)));
+            let kept_until = self.written_until(group.iter().filter_map(|claim| unchanged.get(claim)));
+            let volumes = self.choose(lists, kept_until);
             chosen.extend(volumes.into_iter().flatten().map(|volume| (volume.claim.clone(), volume)));
         }
         chosen
@@ -299,47 +333,55 @@ impl SnapshotChooser {
         self.allows_inconsistent || volume.snapshot.as_ref().is_some_and(|snapshot| snapshot.is_consistent)
     }
 
+    /// Returns the time until which the volumes `ids` may have had a writer, or `None` without any volume.
+    fn written_until<'a>(&self, ids: impl Iterator<Item = &'a String>) -> Option<Timestamp> {
+        ids.map(|id| self.existing.get(id).copied().flatten().unwrap_or(Timestamp::MAX)).max()
+    }
+
     fn snapshots_of(&self, claim: &str, volume_id: &str) -> &[Snapshot] {
         self.snapshots.get(&(claim.to_owned(), volume_id.to_owned())).map_or(&[], Vec::as_slice)
     }
 
     /// Takes one snapshot from each list: the latest that are from one moment. If there are none, or if the user allows
     /// any, it takes the latest. Returns `None` if a list is empty.
-    fn choose(&self, lists: Vec<Vec<&Snapshot>>, has_unchanged: bool) -> Option<Vec<PlannedVolume>> {
+    fn choose(
+        &self,
+        lists: Vec<Vec<&Snapshot>>,
+        kept_until: Option<Timestamp>,
+    ) -> Option<Vec<PlannedVolume>> {
         let mut cuts = cuts(lists);
         let latest = cuts.next()?;
-        let is_consistent = is_one_moment(&latest, has_unchanged);
+        let is_consistent = is_one_moment(&latest, kept_until);
 
         if !is_consistent
             && !self.allows_inconsistent
-            && let Some(older) = cuts.find(|cut| is_one_moment(cut, has_unchanged))
+            && let Some(older) = cuts.find(|cut| is_one_moment(cut, kept_until))
         {
             return Some(older.iter().map(|snapshot| snapshot.planned(true, false)).collect());
         }
         Some(latest.iter().map(|snapshot| snapshot.planned(is_consistent, true)).collect())
     }
 
-    /// Returns the first point at which a group has snapshots that it may use.
-    fn other_point(&self, lists: &[&[Snapshot]], has_unchanged: bool) -> OtherPoint {
+    /// Returns the first point at which a group has snapshots that it may use, apart from last ones.
+    fn first_usable_point(&self, lists: &[&[Snapshot]], kept_until: Option<Timestamp>) -> Option<Revision> {
         let all = cuts(filtered(lists, |snapshot| snapshot.moment != Moment::Last));
-        let allowed = all.filter(|cut| self.allows_inconsistent || is_one_moment(cut, has_unchanged));
-        match allowed.filter_map(|cut| cut.iter().map(|snapshot| snapshot.recorded_at).max()).min() {
-            Some(revision) => OtherPoint::From(revision),
-            None if lists.iter().all(|list| next_last(list).is_some()) => OtherPoint::BeforeDeletion(None),
-            None => OtherPoint::NotYet,
-        }
+        let allowed = all.filter(|cut| self.allows_inconsistent || is_one_moment(cut, kept_until));
+        allowed.filter_map(|cut| cut.iter().map(|snapshot| snapshot.recorded_at).max()).min()
     }
 }
 
-/// `has_unchanged` is true if another volume of the same pods keeps its present contents.
-fn is_one_moment(cut: &[&Snapshot], has_unchanged: bool) -> bool {
+/// If other volumes of the same pods keep their present contents, they may have had a writer until `kept_until`.
+fn is_one_moment(cut: &[&Snapshot], kept_until: Option<Timestamp>) -> bool {
     let Some(first) = cut.first() else { return true };
     let is_uniform = cut.iter().all(|snapshot| snapshot.moment == first.moment);
     match first.moment {
-        // The pods had stopped before any of these was taken, so they have not written to their other volumes since.
-        Moment::Last => is_uniform,
-        Moment::Set(_) => is_uniform && !has_unchanged,
-        Moment::Unrelated => cut.len() == 1 && !has_unchanged,
+        // No volume may have had a writer after the first of these was taken.
+        Moment::Last => {
+            let written_until = cut.iter().map(|snapshot| snapshot.idle_since).chain(kept_until).max();
+            is_uniform && written_until <= cut.iter().map(|snapshot| snapshot.taken_at).min()
+        }
+        Moment::Set(_) => is_uniform && kept_until.is_none(),
+        Moment::Unrelated => cut.len() == 1 && kept_until.is_none(),
         Moment::SeparateSet => false,
     }
 }

@@ -6,7 +6,7 @@ use store_mvcc::{Revision, StoredValue};
 use super::snapshots_tests::{ledger_entry, snapshot_ids, with_ledger, with_volumes};
 use super::tests::{NOW, claim, object, warnings, with};
 use super::*;
-use crate::tests::{applied, cluster, key, uid};
+use crate::tests::{applied, cluster, key, owned_by, uid};
 use crate::{fork, new_entry, restore, restore_before_deletions, undelete};
 
 type Ledger = Vec<(String, Json)>;
@@ -33,6 +33,17 @@ fn pod_spec() -> Json {
 
 fn disk(name: &str) -> (String, Json) {
     ledger_entry(name, json!({"volume": {"zone": "a", "sizeBytes": 7}}), 0)
+}
+
+fn time(hour: u8) -> Json {
+    json!(format!("2026-01-01T{hour:02}:00:00Z"))
+}
+
+/// Returns a volume that has had no writer since `hour`.
+fn idle_disk(name: &str, hour: u8) -> (String, Json) {
+    let mut entry = disk(name);
+    entry.1["resource"]["volume"]["idleSince"] = time(hour);
+    entry
 }
 
 /// Returns a cluster with both claims and their volumes, and with `others`.
@@ -243,7 +254,9 @@ fn deleted_volumes_come_back_from_one_moment_or_are_held() {
         (vec![good(1), last(2)], ["data2 wal2"; 2]),
         (vec![good(1), only_data(last(2))], ["data1 wal1 older", "data2 wal1 inconsistent"]),
         (vec![set(1, "separate")], ["held", "data1 wal1 inconsistent"]),
-        (vec![only_data(last(2)), vec![disk("wal")]], ["data2"; 2]),
+        (vec![only_data(last(2)), vec![idle_disk("wal", 2)]], ["data2"; 2]),
+        (vec![only_data(last(2)), vec![idle_disk("wal", 3)]], ["held", "data2 inconsistent"]),
+        (vec![only_data(last(2)), vec![disk("wal")]], ["held", "data2 inconsistent"]),
         (vec![good(1), vec![disk("wal")]], ["held", "data1 inconsistent"]),
     ] {
         let current = with_ledger(EntryMap::new(), &ledger.concat());
@@ -268,7 +281,7 @@ fn the_point_before_a_deletion_gets_the_last_snapshots_or_the_volumes_themselves
     // The columns are the deleted volumes, the later ledger, and the outcomes of a restore and of a fork.
     for (deleted, later, expected) in [
         (&BOTH[..], vec![last(2), last(3)], ["data2 wal2"; 2]),
-        (&BOTH[..], vec![only_data(last(2)), vec![disk("wal")]], ["data2 kept", "pending"]),
+        (&BOTH[..], vec![only_data(last(2)), vec![idle_disk("wal", 2)]], ["data2 kept", "pending"]),
         (&BOTH[..], vec![BOTH.map(disk).to_vec()], ["kept", "pending"]),
         (&BOTH[..], vec![only_data(last(2))], ["data1 wal1"; 2]),
         (&BOTH[..1], vec![last(2)], ["data1 wal1"; 2]),
@@ -291,6 +304,66 @@ fn the_point_before_a_deletion_gets_the_last_snapshots_or_the_volumes_themselves
             let resumed = plan_from(&applied(current.clone(), &plan.ops[..=end]));
             assert_eq!(outcome(&resumed), expected[0], "{later:?}, interrupted");
         }
+    }
+}
+
+#[test]
+fn last_snapshots_are_from_one_moment_only_if_no_volume_had_a_writer_after_the_first() {
+    let deleted = BTreeSet::from(BOTH.map(str::to_owned));
+    let mixed = "data2 wal4 inconsistent";
+    // The last two columns have the outcomes without and with consent: of the point before the deletion with volumes,
+    // and of an undelete.
+    for (earlier, idle_since, with_point, undeleted) in [
+        (vec![], time(2), ["data2 wal4"; 2], ["data2 wal4"; 2]),
+        (vec![], time(3), ["refused NotYet", mixed], ["held", mixed]),
+        (vec![], Json::Null, ["refused NotYet", mixed], ["held", mixed]),
+        (good(1), Json::Null, ["data1 wal1 older", mixed], ["data1 wal1 older", mixed]),
+    ] {
+        let mut wal = snapshot("wal", 4, "beforeDeletion", Json::Null);
+        wal.1["resource"]["snapshot"]["origin"]["idleSince"] = idle_since.clone();
+        let past = database(&earlier);
+        let current = with_ledger(EntryMap::new(), &[earlier, only_data(last(2)), vec![wal]].concat());
+
+        for (index, allows) in [false, true].into_iter().enumerate() {
+            let options = RestoreOptions { allow_inconsistent_volumes: allows, ..with_volumes() };
+            for plan in [
+                restore_before_deletions(&current, &past, &deleted, options, NOW),
+                fork_plan(&current, &past, &deleted, allows),
+            ] {
+                assert_eq!(outcome(&plan), with_point[index], "{idle_since} {allows}");
+            }
+
+            let options = RestoreOptions { with_volumes: false, ..options };
+            let plan = undelete(&current, &past, &key("namespaces a"), options, NOW).unwrap();
+            assert_eq!(outcome(&plan), undeleted[index], "{idle_since} {allows}");
+        }
+    }
+}
+
+#[test]
+fn claims_without_a_pod_belong_together_if_they_shared_a_set_or_have_one_controller() {
+    let apart = without_set(3, "requested");
+    let with_others = BOTH.map(|name| {
+        let set = json!({"id": name, "size": 2, "consistency": "oneMoment"});
+        vec![snapshot(name, 2, "scheduled", set.clone()), snapshot(&format!("{name}x"), 2, "scheduled", set)]
+    });
+    let one_owner = ["clusters a/db"; 2];
+    let two_owners = ["clusters a/db", "clusters a/other"];
+
+    for (owners, ledger, expected) in [
+        (two_owners, vec![apart.clone()], "data3 wal3"),
+        (one_owner, vec![apart.clone()], "refused NotYet"),
+        (two_owners, vec![good(1), apart], "data1 wal1 older"),
+        // The latest sets show that different pods use the claims.
+        (one_owner, vec![good(1), with_others.concat()], "data2 wal2"),
+    ] {
+        let mut state = database_with(&[], &ledger.concat());
+        for (name, owner) in BOTH.into_iter().zip(owners) {
+            let references = owned_by(owner)["metadata"]["ownerReferences"].clone();
+            let changes = [("spec.volumeName", json!(name)), ("metadata.ownerReferences", references)];
+            state.extend(cluster(&[(claim_location(name).as_str(), with(&claim(), &changes))]));
+        }
+        assert_eq!(outcome(&restore(&state, &state, with_volumes(), NOW)), expected, "{owners:?} {ledger:?}");
     }
 }
 

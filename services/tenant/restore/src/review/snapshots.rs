@@ -35,7 +35,7 @@ pub fn choose_earlier_snapshots(
 ) {
     // A fork's other claims are held back, unless the user has agreed to what they get.
     let chooser = SnapshotChooser::new(source, past, allows_inconsistent);
-    let choice = chooser.choose_for_point(&mut plan.volumes, deleted_volumes, &HashSet::new());
+    let choice = chooser.choose_for_point(&mut plan.volumes, deleted_volumes, &HashMap::new());
     let claims = choice.undeleted;
     plan.refusal =
         choice.refusal.or((!claims.is_empty()).then_some(SnapshotError::LastSnapshotPending { claims }));
@@ -122,8 +122,8 @@ pub(super) struct ClaimFates {
     /// The IDs of the cloud volumes that were deleted. Those that were handed over are left out: their workload runs
     /// elsewhere, so a second copy needs a request for earlier data.
     deleted: HashMap<String, String>,
-    /// The claims whose volumes still exist, or may exist.
-    available: HashSet<String>,
+    /// The IDs of the volumes that still exist, or may exist. One without a CSI driver has an empty ID.
+    available: HashMap<String, String>,
 }
 
 impl Review<'_> {
@@ -141,7 +141,7 @@ impl Review<'_> {
             let id = str_at(&volume, VOLUME_ID);
             match self.loss_of(key, &volume, cloud_volumes) {
                 None | Some(WarningReason::VolumeStateUnknown) => {
-                    fates.available.insert(claim.name.to_string());
+                    fates.available.insert(claim.name.to_string(), id.to_owned());
                 }
                 Some(WarningReason::VolumeDeleted) if !handed_over.contains(id) => {
                     fates.deleted.insert(claim.name.to_string(), id.to_owned());

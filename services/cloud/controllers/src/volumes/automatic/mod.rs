@@ -39,6 +39,10 @@ const EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
 /// After this much time with new sets of several volumes, the other jobs get their turn. Attachments wait meanwhile.
 const MAX_STARTING_TIME: Duration = Duration::from_secs(5);
 
+/// The time after a volume's release for which its last snapshot waits until the other volumes of its stopped pod are
+/// detached too. A cloud usually needs less than half a minute.
+const MAX_DETACHMENT_WAIT: Duration = Duration::from_secs(120);
+
 /// Returns the ID of a snapshot's volume.
 fn volume_of(snapshot: &LedgerEntry) -> &str {
     snapshot.snapshot_origin().map_or("", |origin| origin.volume_id.as_str())
@@ -289,8 +293,17 @@ impl VolumeController {
             Some(snapshot) if snapshot.is_deleting() => return Ok(JobProgress::Waiting),
             Some(snapshot) => snapshot,
             None => {
+                let now = self.context.now();
+                let deadline = released_at.saturating_add(MAX_DETACHMENT_WAIT).unwrap_or_default();
+                if now < deadline
+                    && self.has_detaching_volume(str_at(volume, "spec.claimRef.namespace")).await?
+                {
+                    return Ok(JobProgress::Waiting);
+                }
+                self.record_idle_volumes(entry, now).await?;
+
                 let origin = self.origin_of(entry, SnapshotReason::BeforeDeletion).await?;
-                new_snapshot(token, entry, origin, self.context.now())
+                new_snapshot(token, entry, origin, now)
             }
         };
         let result = self.finish_set(&mut [snapshot]).await;
@@ -331,6 +344,7 @@ impl VolumeController {
                 .find(|name| *name == str_at(&object, "spec.csi.fsType"))
                 .unwrap_or_default()
                 .to_owned(),
+            idle_since: volume.idle_since(),
         })
     }
 

@@ -36,6 +36,7 @@ fn snapshot(token: &str, reason: SnapshotReason, hour: i64, is_ready: bool) -> L
         set: None,
         namespace_uid: String::new(),
         fs_type: String::new(),
+        idle_since: None,
     };
     let origin = Some(Box::new(origin));
     entry(
@@ -106,6 +107,7 @@ impl TestInputs {
                 zone: String::new(),
                 retain: false,
                 owner: None,
+                idle_since: None,
             };
             entries.push(entry(&name.to_string(), volume, 0));
         }

@@ -1,9 +1,11 @@
-//! Finds the pods and the nodes that can write to a set's volumes.
+//! Finds the pods and the nodes that can write to a set's volumes, and the volumes that have no writer.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use api_machinery::Object;
 use api_machinery::json::items;
+use base_clock::Timestamp;
+use cloud_interface::ResourceKind;
 use serde_json::Value;
 use tenant_client::ListOptions;
 
@@ -13,6 +15,7 @@ use crate::parse::parse_each;
 use crate::runner::{NODES, PODS};
 use crate::volumes::attachments::is_in_use;
 use crate::volumes::objects::{ATTACHMENTS, str_at};
+use crate::volumes::resources::fields_of;
 use crate::volumes::{StorageError, VolumeController};
 
 /// A pod that has claims. It may be terminating.
@@ -111,5 +114,48 @@ impl VolumeController {
             }
         }
         Ok(writers)
+    }
+
+    /// Returns the volumes that have a VolumeAttachment, and the others.
+    fn attached_and_detached_volumes(&self) -> (Vec<LedgerEntry>, Vec<LedgerEntry>) {
+        let attached: BTreeSet<&str> =
+            self.attachments.iter().flatten().map(|(_, volume)| self.volume_id(volume)).collect();
+        let state = self.context.state.lock();
+        let volumes = state.entries.values().filter(|entry| {
+            fields_of(entry).kind == ResourceKind::Volume && entry.id().is_some() && !entry.is_deleting()
+        });
+        volumes.cloned().partition(|volume| volume.id().is_some_and(|id| attached.contains(id)))
+    }
+
+    /// Returns true if a volume of `namespace` is still attached, although no pod uses it.
+    pub(super) async fn has_detaching_volume(&self, namespace: &str) -> Result<bool, StorageError> {
+        let (attached, _) = self.attached_and_detached_volumes();
+        let prefix = format!("{namespace}/");
+        let claims: Vec<&str> =
+            attached.iter().filter_map(|volume| volume.name().strip_prefix(prefix.as_str())).collect();
+        if claims.is_empty() {
+            return Ok(false);
+        }
+
+        let mut pods = self.mounting_pods(namespace).await?;
+        pods.retain(|pod| !pod.node.is_empty() && !pod.is_finished);
+        let used: BTreeSet<&str> = pods.iter().flat_map(|pod| &pod.claims).map(String::as_str).collect();
+        Ok(claims.iter().any(|claim| !used.contains(claim)))
+    }
+
+    /// Notes which other volumes have no writer when the last snapshot of `released` is taken.
+    pub(super) async fn record_idle_volumes(
+        &self,
+        released: &LedgerEntry,
+        now: Timestamp,
+    ) -> Result<(), StorageError> {
+        let (_, detached) = self.attached_and_detached_volumes();
+        for mut volume in detached {
+            if volume.token != released.token && volume.idle_since().is_none() {
+                volume.set_idle_since(Some(now));
+                self.context.put(volume).await?;
+            }
+        }
+        Ok(())
     }
 }
