@@ -59,7 +59,12 @@ pub enum CopyProgress {
     /// The cluster works on it. `problem` is the last failure, which is retried.
     Pending { problem: Option<String> },
     /// The source has the snapshot, and all others of its set.
-    SnapshotReady { id: String },
+    SnapshotReady {
+        id: String,
+        /// False if a cell of release 0.2.0 has taken or reports the snapshot.
+        #[serde(default)]
+        is_in_set: bool,
+    },
     /// The source has given up on a set from one moment, and the copy does not allow another. `reason` has the remedy.
     NotFromOneMoment { reason: String },
     /// The source has neither the snapshot nor the volume.

@@ -81,7 +81,7 @@ fn snapshot_progress(
             None => snapshot.snapshot_origin().is_some_and(|origin| origin.is_ready),
         };
         return match snapshot.id().filter(|_| is_ready) {
-            Some(id) => CopyProgress::SnapshotReady { id: id.to_owned() },
+            Some(id) => CopyProgress::SnapshotReady { id: id.to_owned(), is_in_set: set.record().is_some() },
             None => pending(claim, SNAPSHOT_FAILED_CONDITION),
         };
     }
@@ -127,7 +127,7 @@ mod tests {
     #[test]
     fn a_fork_gets_a_snapshot_only_with_its_whole_set_from_one_moment() {
         let waiting = || CopyProgress::Pending { problem: None };
-        let ready = || CopyProgress::SnapshotReady { id: "f-0-r1".to_owned() };
+        let ready = || CopyProgress::SnapshotReady { id: "f-0-r1".to_owned(), is_in_set: true };
         let refused = CopyProgress::NotFromOneMoment { reason: "no pause".to_owned() };
         for (consistency, is_other_ready, allow_inconsistent, expected) in [
             ("oneMoment", Some(true), false, ready()),

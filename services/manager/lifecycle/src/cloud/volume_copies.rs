@@ -39,6 +39,31 @@ const MAX_COPIES: usize = 250;
 /// Maximum length of a cell's text in a row, which travels in two assignments.
 const MAX_TEXT_CHARS: usize = 400;
 
+const PREVIOUS_RELEASE: &str = "a cell of release 0.2.0 snapshots each volume of the source separately, until the operator \
+     upgrades it";
+
+/// Returns true if another of `claims` is in the namespace of `claim`. A cell of release 0.2.0 does not say which pods
+/// use them.
+fn may_share_pod<'a>(claim: &str, mut claims: impl Iterator<Item = &'a str>) -> bool {
+    claims.any(|other| other != claim && other.split('/').next() == claim.split('/').next())
+}
+
+/// Refuses the `volumes` of a cell's preview if it runs release 0.2.0, and a pod may have several of them. Only such a
+/// cell leaves out their `target_zone`.
+pub(crate) fn require_one_moment(volumes: &[PreviewVolume]) -> Result<(), ApiError> {
+    let claims = || volumes.iter().take(MAX_COPIES).map(|volume| volume.claim.as_str());
+    let is_separate =
+        |volume: &&PreviewVolume| volume.target_zone.is_none() && may_share_pod(&volume.claim, claims());
+    match volumes.iter().find(is_separate) {
+        Some(volume) => Err(ApiError::Conflict(format!(
+            "claim {} and the other volumes of its pod may not be from one moment: {PREVIOUS_RELEASE}; fork later, or \
+             accept data that may be corrupt with --allow-inconsistent-volumes",
+            shorten(&volume.claim)
+        ))),
+        None => Ok(()),
+    }
+}
+
 /// Returns the copies that give `fork` the volumes of a preview. With `allow_inconsistent`, the snapshots of a pod's
 /// volumes need not be from one moment.
 pub fn plan(
@@ -172,6 +197,8 @@ async fn advance(state: &LifecycleState, row: &mut VolumeCopiesRow) -> Result<Op
             Ok(response) => snapshots = response,
             Err(reason) => waiting_reason = Some(format!("the source does not respond: {reason}")),
         }
+        refuse_separate_snapshots(&row.copies, &mut snapshots);
+
         let before = row.copies.clone();
         row.copies.iter_mut().zip(&snapshots).for_each(|(copy, snapshot)| record_snapshot(copy, snapshot));
         if row.copies != before {
@@ -223,6 +250,19 @@ async fn query(
     }
 }
 
+/// Keeps the snapshots of release 0.2.0 from being granted. Such a cell can begin to lead the source after the preview.
+fn refuse_separate_snapshots(copies: &[VolumeCopy], snapshots: &mut [CopyProgress]) {
+    for (copy, snapshot) in copies.iter().zip(snapshots) {
+        if matches!(snapshot, CopyProgress::SnapshotReady { is_in_set: false, .. })
+            && copy.snapshot_id.is_none()
+            && !copy.allow_inconsistent
+            && may_share_pod(&copy.claim, copies.iter().map(|other| other.claim.as_str()))
+        {
+            *snapshot = CopyProgress::NotFromOneMoment { reason: PREVIOUS_RELEASE.to_owned() };
+        }
+    }
+}
+
 fn record_snapshot(copy: &mut VolumeCopy, snapshot: &CopyProgress) {
     // No other may take the place of a granted snapshot. The user has chosen it, or the fork may already have volumes
     // from the rest of its set.
@@ -230,7 +270,7 @@ fn record_snapshot(copy: &mut VolumeCopy, snapshot: &CopyProgress) {
         return;
     }
     (copy.snapshot_id, copy.problem) = match snapshot {
-        CopyProgress::SnapshotReady { id } => (Some(shorten(id)), None),
+        CopyProgress::SnapshotReady { id, .. } => (Some(shorten(id)), None),
         // A message that differs in each attempt must not cause a new assignment each time.
         CopyProgress::Pending { problem } => {
             (None, problem.as_deref().map(|problem| copy.problem.clone().unwrap_or_else(|| shorten(problem))))
@@ -244,7 +284,7 @@ fn record_snapshot(copy: &mut VolumeCopy, snapshot: &CopyProgress) {
 /// Returns true if the source has neither the snapshot nor the volume, or has replaced the snapshot that was granted.
 fn is_snapshot_lost(copy: &VolumeCopy, snapshot: &CopyProgress) -> bool {
     match snapshot {
-        CopyProgress::SnapshotReady { id } => copy.snapshot_id != Some(shorten(id)),
+        CopyProgress::SnapshotReady { id, .. } => copy.snapshot_id != Some(shorten(id)),
         other => *other == CopyProgress::VolumeGone,
     }
 }
@@ -334,7 +374,7 @@ mod tests {
         let token = copies[0].snapshot_token.as_deref().unwrap();
         assert!(token.parse::<cloud_interface::ClientToken>().is_ok(), "{token}");
 
-        let ready = CopyProgress::SnapshotReady { id: "snap-other".to_owned() };
+        let ready = CopyProgress::SnapshotReady { id: "snap-other".to_owned(), is_in_set: true };
         copies.iter_mut().for_each(|copy| record_snapshot(copy, &ready));
         let actual: Vec<_> = copies.iter().map(|copy| copy.snapshot_id.as_deref()).collect();
         assert_eq!(actual, [Some("snap-other"), Some("snap-old")]);
@@ -342,7 +382,7 @@ mod tests {
 
     #[test]
     fn a_fork_never_gets_the_snapshots_of_a_second_attempt() {
-        let ready = |id: &str| CopyProgress::SnapshotReady { id: id.to_owned() };
+        let ready = |id: &str| CopyProgress::SnapshotReady { id: id.to_owned(), is_in_set: true };
         let waiting = || CopyProgress::Pending { problem: None };
         let mut copy = copies().remove(0);
 
@@ -356,6 +396,27 @@ mod tests {
             record_snapshot(&mut copy, &snapshot);
             let actual = (copy.snapshot_id.as_deref(), is_snapshot_lost(&copy, &snapshot));
             assert_eq!(actual, (expected_id, is_lost), "{snapshot:?}");
+        }
+    }
+
+    #[test]
+    fn snapshots_without_a_set_are_granted_only_with_consent_or_if_no_pod_can_have_two() {
+        for (other_claim, response, allow_inconsistent, is_granted) in [
+            ("a/wal", r#"{"snapshot_ready": {"id": "s"}}"#, false, false),
+            ("a/wal", r#"{"snapshot_ready": {"id": "s"}}"#, true, true),
+            ("b/wal", r#"{"snapshot_ready": {"id": "s"}}"#, false, true),
+            ("a/wal", r#"{"snapshot_ready": {"id": "s", "is_in_set": true}}"#, false, true),
+        ] {
+            let volumes = [volume("a/data", "a", None), volume(other_claim, "a", None)];
+            let mut copies = plan(ClusterId::generate(), ClusterId::generate(), &volumes, allow_inconsistent);
+            let mut snapshots: Vec<CopyProgress> = vec![serde_json::from_str(response).unwrap(); 2];
+            refuse_separate_snapshots(&copies, &mut snapshots);
+            record_snapshot(&mut copies[0], &snapshots[0]);
+
+            let waiting = vec![CopyProgress::Pending { problem: None }; 2];
+            let has_failed = find_inconsistency(&copies, &snapshots, &waiting).is_some();
+            let actual = (copies[0].snapshot_id.is_some(), has_failed);
+            assert_eq!(actual, (is_granted, !is_granted), "{other_claim} {response} {allow_inconsistent}");
         }
     }
 

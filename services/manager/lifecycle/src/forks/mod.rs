@@ -19,6 +19,7 @@ use manager_core::problem::ApiError;
 
 use self::pools::SourcePools;
 pub(crate) use self::progress::update_operations;
+use crate::cloud::volume_copies;
 use crate::{LifecycleState, backup};
 
 /// The parts of a fork's request that its plan depends on.
@@ -34,7 +35,8 @@ pub struct ForkQuery {
 /// requests that create its node pools.
 ///
 /// # Errors
-/// As [`backup::preview`], and `Unavailable` if the cell plans pools that the source does not justify.
+/// As [`backup::preview`], `Conflict` if the cell is too old to copy a pod's volumes from one moment, and `Unavailable`
+/// if it plans pools that the source does not justify.
 pub fn plan<'a>(
     state: &'a LifecycleState,
     organization: OrgId,
@@ -50,6 +52,9 @@ pub fn plan<'a>(
 
         let action = PreviewAction::Fork { point, may_raise_quota, machines: source_pools.to_query() };
         let mut preview = backup::preview(state, source, &RestorePreviewQuery { action, choices }).await?;
+        if !choices.allow_inconsistent_volumes {
+            volume_copies::require_one_moment(&preview.volumes)?;
+        }
         source_pools.complete(&mut preview);
 
         let requests = source_pools.to_requests(&preview.pools)?;

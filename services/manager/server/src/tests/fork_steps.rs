@@ -258,6 +258,27 @@ async fn snapshots_that_are_not_from_one_moment_fail_the_fork() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cell_of_the_previous_release_copies_two_volumes_of_a_namespace_only_with_consent() {
+    let dir = tempfile::tempdir().unwrap();
+    let source = Box::pin(SourceFleet::start(&dir)).await;
+    let volumes = ["shop/data", "shop/wal"].map(|claim| {
+        json!({"claim": claim, "volume_id": claim, "provider": "", "zone": "a", "size_bytes": 1, "is_block": false})
+    });
+    let preview = json!({
+        "point": {"revision": 7, "time": "2026-01-02T15:04:05Z"}, "written": 1, "deleted": 0, "rbac_withheld": 0,
+        "lost_volumes": 0, "warnings": [], "volumes": volumes,
+    });
+    source.cell.set_query_response("restore_preview", preview.to_string());
+
+    let request = json!({"source": "source", "name": "copy", "with_volumes": true});
+    let refusal = source.fleet.send("POST", "/forks", Some(request)).await.expect_status(409);
+    assert!(refusal.text("detail").contains("--allow-inconsistent-volumes"), "{refusal:?}");
+    source.fleet.send("GET", "/clusters/copy", None).await.expect_status(404);
+
+    source.fork(json!({"allow_inconsistent_volumes": true})).await.expect_status(201);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_fork_has_only_the_operations_of_its_steps_until_the_upgrade_is_finalized() {
     let dir = tempfile::tempdir().unwrap();
     let source = Box::pin(SourceFleet::start(&dir)).await;
