@@ -16,7 +16,7 @@ use fleet_rpc::{
 use futures::future::{BoxFuture, FutureExt, Shared};
 use parking_lot::Mutex;
 use store_backup::{BackupError, BackupStore, RestorePoint, RestoreWindow, TimedRevision};
-use store_mvcc::{KeySpaceLimits, Revision, StoreKey};
+use store_mvcc::{Revision, StoreKey};
 use tonic::{Code, Status};
 
 use crate::jobs::{Job, JobKind};
@@ -56,13 +56,14 @@ pub fn list<'a>(
 }
 
 /// Reads the complete state at `requested` to verify its integrity, and returns the point that it resolves
-/// to.
+/// to. With `for_fork`, the state must fit into a new cluster whose plan gives it `fork_storage_mib`.
 pub fn verify<'a>(
     backups: &'a BackupService,
     cell: &'a dyn CellReplicas,
     id: ClusterId,
     requested: Option<RestorePointSelector>,
     for_fork: bool,
+    fork_storage_mib: Option<u32>,
 ) -> BoxFuture<'a, Result<BackupPoint, Status>> {
     Box::pin(async move {
         // If the cluster cannot be opened, only its backup is available.
@@ -77,7 +78,7 @@ pub fn verify<'a>(
         let now = backups.clock.now();
         let check = move || {
             let checked = if for_fork {
-                restore::check_fork(&past_state, KeySpaceLimits::DEFAULT, now)
+                restore::check_fork(&past_state, restore::fork_limits(fork_storage_mib), now)
             } else {
                 Ok(())
             };

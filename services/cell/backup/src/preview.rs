@@ -76,10 +76,11 @@ pub(crate) async fn preview(
             let kind = RestoreKind::Undelete { collection: root.collection, name: root.name };
             (kind, hosted.group().space().clone(), past_state)
         }
-        PreviewAction::Fork { point, may_raise_quota, machines } => {
+        PreviewAction::Fork { point, may_raise_quota, machines, storage_mib } => {
             pool_request = machines;
             let past_state = backups.read(&job, id, hosted, to_restore_point(point)).await?;
-            let fork = Arc::new(new_cluster::like(&past_state.entries, backups.clock.now()));
+            let limits = restore::fork_limits(storage_mib);
+            let fork = Arc::new(new_cluster::like(&past_state.entries, limits, backups.clock.now()));
             (RestoreKind::Fork { source: id, may_raise_quota }, fork, past_state)
         }
     };

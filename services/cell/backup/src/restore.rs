@@ -44,7 +44,7 @@ pub(crate) use self::job::{JOB_COLLECTION, RestoreJob, RestoreKind, is_incomplet
 #[cfg(test)]
 pub(crate) use self::job::{delete_op, put_op};
 pub(crate) use self::planning::{plan, require_snapshots};
-pub(crate) use self::quota::{check_fork, require_volume_quota, required_quota_increase};
+pub(crate) use self::quota::{check_fork, fork_limits, require_volume_quota, required_quota_increase};
 #[cfg(test)]
 pub(crate) use self::resumption::{GIVE_UP_AFTER, must_finish};
 pub use self::resumption::{cancel, unfinished_restores};

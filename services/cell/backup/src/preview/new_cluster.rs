@@ -8,7 +8,7 @@ use tenant_registry::bootstrap::{self, BootstrapOptions};
 
 /// Returns a cluster with only the default objects, and with the Service range of `source`. It has no keys, because no
 /// plan reads them.
-pub(super) fn like(source: &EntryMap, now: Timestamp) -> KeySpace {
+pub(super) fn like(source: &EntryMap, limits: KeySpaceLimits, now: Timestamp) -> KeySpace {
     let options = BootstrapOptions {
         now,
         keys: Vec::new(),
@@ -23,9 +23,10 @@ pub(super) fn like(source: &EntryMap, now: Timestamp) -> KeySpace {
     };
     let command = command.expect("the default objects are of built-in resources");
 
+    // As in a real cluster, the default objects are written before the plan's limit applies.
     let space = KeySpace::new(KeySpaceLimits::DEFAULT);
     space.apply(Term::default(), &command).expect("an empty cluster accepts the default objects");
-    space
+    KeySpace::from_entries(limits, space.revision(), space.entries())
 }
 
 fn service_range(source: &EntryMap) -> Option<String> {

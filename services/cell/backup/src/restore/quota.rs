@@ -16,6 +16,15 @@ const JOB_BYTES: i64 = 2048;
 /// manager sets.
 const MAX_QUOTA_BYTES: u64 = 1 << 30;
 
+/// Returns the limits with which a fork starts, if its plan limits each cluster's storage to `storage_mib`.
+pub(crate) fn fork_limits(storage_mib: Option<u32>) -> KeySpaceLimits {
+    let plan_bytes = storage_mib.map_or(u64::MAX, |mib| u64::from(mib) << 20);
+    KeySpaceLimits {
+        quota_bytes: plan_bytes.min(KeySpaceLimits::DEFAULT.quota_bytes),
+        ..KeySpaceLimits::DEFAULT
+    }
+}
+
 /// Rejects a fork of `past` that would exceed the quota of a new cluster with `limits`. The new cluster's
 /// bootstrap objects are not counted.
 pub(crate) fn check_fork(

@@ -15,7 +15,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
 use store_backup::RestorePoint;
-use store_mvcc::{EntryMap, KeySpace, KeySpaceLimits, Revision, StoreKey};
+use store_mvcc::{EntryMap, KeySpace, KeySpaceLimits, Revision, StorageQuota, StoreKey};
 use store_raft::RaftGroup;
 use tenant_admission::AdmissionChain;
 use tenant_client::{
@@ -25,7 +25,7 @@ use tenant_registry::{Registry, RequestContext, bootstrap};
 
 use super::{TestCluster, start};
 use crate::restore::{self, RestoreJob, RestoreKind, delete_op};
-use crate::{BackupService, preview};
+use crate::{BackupService, RestoreError, preview};
 
 const SEEDS: u64 = 12;
 const STEPS: usize = 60;
@@ -242,7 +242,12 @@ async fn check_fork(
     case: String,
 ) {
     let point = RestoreTarget::Revision(revision);
-    let action = PreviewAction::Fork { point, may_raise_quota: false, machines: Default::default() };
+    let action = PreviewAction::Fork {
+        point,
+        may_raise_quota: false,
+        machines: Default::default(),
+        storage_mib: None,
+    };
     let query = RestorePreviewQuery { action, choices };
     let preview = preview::preview(backups, source.id, Some(source), query).await.expect(&case);
 
@@ -335,6 +340,53 @@ async fn a_preview_lists_exactly_the_changes_that_then_happen() {
     let actions: BTreeSet<ChangeAction> = restored.iter().map(|(action, _)| *action).collect();
     assert_eq!(actions.len(), 3, "the restores create, update and delete: {restored:?}");
     assert!(!undeleted.is_empty(), "all undeletes were refused");
+}
+
+#[tokio::test]
+async fn a_preview_refuses_the_forks_that_exceed_the_storage_limit_of_their_plan() {
+    let (backups, source, _directory) = start();
+    let author = Author::bootstrap(&source).await;
+    for name in ["a", "b", "c"] {
+        let body = json!({"data": {"text": "x".repeat(500_000)}});
+        author.create(&Gvr::core("configmaps"), Some("default"), name, body).await;
+    }
+    backups.flush(&source).await.unwrap();
+    let revision = source.group.space().revision();
+
+    for (storage_mib, may_raise_quota, fits) in [(4, false, true), (1, false, false), (1, true, true)] {
+        let case = format!("{storage_mib} MiB, may raise the quota: {may_raise_quota}");
+        let action = PreviewAction::Fork {
+            point: RestoreTarget::Revision(revision.0),
+            may_raise_quota,
+            machines: Default::default(),
+            storage_mib: Some(storage_mib),
+        };
+        let query = RestorePreviewQuery { action, choices: RestoreChoices::default() };
+        let refusal = preview::preview(&backups, source.id, Some(&source), query).await.err();
+        assert!(matches!(refusal, None | Some(RestoreError::TooLargeToFork)), "{case}: {refusal:?}");
+
+        let group = RaftGroup::in_memory_with(KeySpace::new(KeySpaceLimits::DEFAULT));
+        let fork = TestCluster::open(ClusterId::generate(), group, TenantShare::new());
+        fork.backup.gate.set_new_fork(true);
+        Author::bootstrap(&fork).await;
+        let quota = StorageQuota { bytes: u64::from(storage_mib) << 20, ..fork.group.space().quota() };
+        fork.write([quota.to_op()]).await;
+        let kind = RestoreKind::Fork { source: source.id, may_raise_quota };
+        let job = RestoreJob::new(case.clone(), kind, RestoreChoices::default());
+        let result = restore::start(&backups, &fork, job, RestorePoint::Revision(revision)).await;
+
+        assert_eq!((refusal.is_none(), result.is_ok()), (fits, fits), "{case}: {result:?}");
+    }
+}
+
+#[test]
+fn a_plan_only_lowers_the_quota_of_a_fork() {
+    let default_bytes = KeySpaceLimits::DEFAULT.quota_bytes;
+    for (storage_mib, expected) in
+        [(None, default_bytes), (Some(128), 128 << 20), (Some(4096), default_bytes)]
+    {
+        assert_eq!(restore::fork_limits(storage_mib).quota_bytes, expected);
+    }
 }
 
 #[tokio::test]

@@ -248,9 +248,16 @@ impl Cell for CellService {
                 .await
                 .map(Response::new);
         }
-        handlers::verify(&self.0.backups, &self.replicas(), id, request.point, request.for_fork)
-            .await
-            .map(Response::new)
+        handlers::verify(
+            &self.0.backups,
+            &self.replicas(),
+            id,
+            request.point,
+            request.for_fork,
+            request.fork_storage_mib,
+        )
+        .await
+        .map(Response::new)
     }
 
     async fn restore_cluster(

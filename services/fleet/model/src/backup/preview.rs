@@ -153,6 +153,9 @@ pub enum PreviewAction {
         may_raise_quota: bool,
         #[serde(default)]
         machines: PoolRequest,
+        /// The limit that the organization's plan sets for the fork's storage quota. A cell of release 0.2.0 ignores it.
+        #[serde(default)]
+        storage_mib: Option<u32>,
     },
 }
 

@@ -8,6 +8,7 @@ use axum::Json;
 use axum::extract::{Path, State};
 use fleet_model::Cluster;
 use fleet_model::backup::{BackupVerification, RequestedPoint, RestorePoint, RestorePoints, RestoreWindow};
+use fleet_model::plan::ClusterLimits;
 use fleet_rpc::{BackupPoint, BackupWindow, ListRestorePointsRequest, VerifyRestorePointRequest};
 use manager_core::problem::ApiError;
 use manager_lifecycle::driver::DriveError;
@@ -59,7 +60,7 @@ pub(super) async fn point(
     Path(path): Path<(String, String, String)>,
 ) -> ApiResult<Json<RestorePoint>> {
     let point = path.2.parse().map_err(|_| ApiError::NotFound("point"))?;
-    Ok(Json(to_restore_point(verify(&state, &ctx.cluster, point, false, backup::StandIn::IfLost).await?)))
+    Ok(Json(to_restore_point(verify(&state, &ctx.cluster, point, None, backup::StandIn::IfLost).await?)))
 }
 
 #[utoipa::path(post, path = "/api/v1/fleet/verify-backups", operation_id = "verify_backups",
@@ -70,12 +71,13 @@ pub(super) async fn verify_sample(state: State<Arc<LifecycleState>>) -> ApiResul
     Ok(Json(backup_verification::run_now(&state).await?))
 }
 
-/// Verifies the state at `point`. With `must_fit`, rejects a state that exceeds a new cluster's quota.
+/// Verifies the state at `point`. With `must_fit`, rejects a state that exceeds the quota of a new cluster with those
+/// limits.
 pub(super) async fn verify(
     state: &LifecycleState,
     cluster: &Cluster,
     point: RequestedPoint,
-    must_fit: bool,
+    must_fit: Option<ClusterLimits>,
     stand_in: backup::StandIn,
 ) -> ApiResult<BackupPoint> {
     require_ready(cluster)?;
@@ -84,7 +86,8 @@ pub(super) async fn verify(
         let request = VerifyRestorePointRequest {
             cluster_id: cluster.id.to_string(),
             point: Some(to_rpc_point(point)),
-            for_fork: must_fit,
+            for_fork: must_fit.is_some(),
+            fork_storage_mib: must_fit.and_then(|limits| limits.storage_mib),
             for_recovery: false,
         };
         cell.verify_restore_point(request).await

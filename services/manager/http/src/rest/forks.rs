@@ -167,8 +167,11 @@ async fn choose_origin(
         }
     }
 
-    let verified =
-        super::backup::verify(state, cluster, point, !by_operator, backup::StandIn::IfLost).await?;
+    let must_fit = match by_operator {
+        true => None,
+        false => Some(forks::limits(state, source.organization.id).await?),
+    };
+    let verified = super::backup::verify(state, cluster, point, must_fit, backup::StandIn::IfLost).await?;
     let allows_fork_operation = state.settings().allows(Gate::ForkOperation);
     Ok(ForkOrigin {
         source: cluster.id,

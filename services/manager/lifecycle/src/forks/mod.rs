@@ -13,6 +13,7 @@ use base_ids::OrgId;
 use fleet_model::backup::{
     PreviewAction, RestoreChoices, RestorePreview, RestorePreviewQuery, RestoreTarget,
 };
+use fleet_model::plan::ClusterLimits;
 use fleet_model::{Cluster, CreateNodePool, VolumeCopy};
 use futures::future::BoxFuture;
 use manager_core::problem::ApiError;
@@ -29,6 +30,12 @@ pub struct ForkQuery {
     pub may_raise_quota: bool,
     pub choices: RestoreChoices,
     pub nodes: Option<u32>,
+}
+
+/// Returns the limits that the organization's plan gives a new fork.
+pub async fn limits(state: &LifecycleState, organization: OrgId) -> Result<ClusterLimits, ApiError> {
+    let subscription = state.db.subscription(organization).await?;
+    Ok(state.db.plan_limits(&subscription).await?.for_cluster(0))
 }
 
 /// Asks the source's cell for the plan of a fork. Returns its preview, in which each volume has a `target_zone`, and the
@@ -50,7 +57,9 @@ pub fn plan<'a>(
             false => SourcePools::default(),
         };
 
-        let action = PreviewAction::Fork { point, may_raise_quota, machines: source_pools.to_query() };
+        let storage_mib = limits(state, organization).await?.storage_mib;
+        let action =
+            PreviewAction::Fork { point, may_raise_quota, machines: source_pools.to_query(), storage_mib };
         let mut preview = backup::preview(state, source, &RestorePreviewQuery { action, choices }).await?;
         if !choices.allow_inconsistent_volumes {
             volume_copies::require_one_moment(&preview.volumes)?;

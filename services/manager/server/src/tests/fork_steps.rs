@@ -328,3 +328,19 @@ async fn a_fork_gets_one_pool_with_a_cell_or_a_manager_of_the_previous_release()
     );
     assert_eq!(source.pools().await, json!([["main", 2, ["a"]]]));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_preview_of_a_fork_is_planned_with_its_share_of_the_storage() {
+    let dir = tempfile::tempdir().unwrap();
+    let source = Box::pin(SourceFleet::start(&dir)).await;
+    let FakeFleet { harness, operator, .. } = &source.fleet;
+    let patch = json!({"limits": {"clusters": 4, "storage_mib": 100}});
+    harness
+        .send(operator, "PATCH", "/api/v1/fleet/plans/small?confirm=true", Some(patch))
+        .await
+        .expect_status(200);
+
+    source.fleet.send("GET", "/clusters/source/fork-preview?nodes=2", None).await.expect_status(200);
+    let query: Value = serde_json::from_str(&source.cell.take_query("restore_preview").unwrap()).unwrap();
+    assert_eq!(query["action"]["fork"]["storage_mib"], 25, "{query}");
+}
