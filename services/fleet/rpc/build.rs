@@ -14,6 +14,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "fleet/v1/membership.proto",
         "fleet/v1/recovery.proto",
         "fleet/v1/enrollment.proto",
+        "fleet/v1/links.proto",
     ];
     for file in files {
         println!("cargo:rerun-if-changed={root}/{file}");

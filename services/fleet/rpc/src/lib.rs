@@ -1,4 +1,5 @@
-//! gRPC types for communication between the manager, cells and gateways, generated from `proto/fleet/v1`.
+//! gRPC types for communication between the manager, cells, gateways and edges, generated from
+//! `proto/fleet/v1`.
 //!
 //! Not here: any implementation of the services.
 
@@ -11,6 +12,13 @@ tonic::include_proto!("roadstead.fleet.v1");
 /// Maximum size of a message of `BackupObjects`. An object has up to about 8 MiB, and the names of the largest backup
 /// about 16 MiB.
 pub const MAX_BACKUP_MESSAGE_BYTES: usize = 32 << 20;
+
+/// Maximum size of a `LinkUpdate`. A cluster's links and sessions are never divided between messages.
+pub const MAX_LINK_UPDATE_BYTES: usize = 32 << 20;
+
+/// Maximum number of clusters in the usage of a `ReportEdgeRequest`, which the manager records in one call. An edge
+/// sends more in further reports.
+pub const MAX_USAGE_PER_REPORT: usize = 1000;
 
 /// Metadata key on a cell's `UNAVAILABLE` status. It means that the cluster's data is intact but its
 /// encryption key is unavailable.
