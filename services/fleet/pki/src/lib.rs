@@ -2,7 +2,7 @@
 //!
 //! [`MemberSubject`] defines what a member's certificate attests, and [`MemberKey`] is the key that never leaves
 //! the member's machine. [`FleetKey`] protects the fleet's secrets at rest, and is the usual
-//! [`BackupKeyWrapper`] of the clusters' backup keys.
+//! [`BackupKeyWrapper`] of the clusters' backup keys. [`link_token`] signs the tokens of the visitors of links.
 //!
 //! ```
 //! use fleet_model::fleet::FleetRole;
@@ -26,6 +26,7 @@
 mod backup_key;
 mod fleet_key;
 mod key_file;
+pub mod link_token;
 mod member;
 mod replacement;
 
