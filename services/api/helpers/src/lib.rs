@@ -1,5 +1,5 @@
 //! Pod rules that several components must agree on: resource totals, the QoS class, sidecars, toleration
-//! matching, and the protocol in [`write_pause`].
+//! matching, and the protocols in [`links`] and [`write_pause`].
 //!
 //! The API server and the controllers hold objects as JSON, while the scheduler and the node use
 //! `k8s-openapi` types. Each rule is written once, against a borrowed view of either form, so that no caller
@@ -27,6 +27,7 @@
 //!
 //! Upstream: `k8s.io/component-helpers`.
 
+pub mod links;
 mod pod;
 mod qos;
 mod resources;

@@ -39,6 +39,9 @@ pub struct ClusterDirectives {
     /// True for a fork whose creation is not confirmed. Its control loops wait until it has its source's objects.
     #[serde(skip_serializing_if = "cloud_model::is_default")]
     pub is_new_fork: bool,
+    /// The cluster's links, and the edges that serve them.
+    #[serde(skip_serializing_if = "cloud_model::is_default")]
+    pub links: crate::link_directives::ClusterLinks,
 }
 
 impl ClusterDirectives {
