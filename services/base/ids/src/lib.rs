@@ -104,6 +104,16 @@ uuid_id!(
     NodePoolId,
     "node pool"
 );
+uuid_id!(
+    /// Identifies a link: an HTTPS address for a Service.
+    LinkId,
+    "link"
+);
+uuid_id!(
+    /// Identifies a visitor's or a script's session at a cluster's links.
+    LinkSessionId,
+    "link session"
+);
 
 /// Replaces the time in a canary's ID. No generated ID has it, and canaries sort after all other clusters, so a canary
 /// never takes a cluster's IP address.

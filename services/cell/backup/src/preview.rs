@@ -187,6 +187,7 @@ fn describe(
         volumes: plan.volumes.into_iter().map(to_preview_volume).collect(),
         currency: None,
         pools: Vec::new(),
+        links: Vec::new(),
         changes,
         blocked,
         blocked_count,

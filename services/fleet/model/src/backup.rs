@@ -281,6 +281,9 @@ pub struct CreateFork {
     /// Use snapshots of a pod's volumes that are not from one moment. A database may not start on them.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub allow_inconsistent_volumes: bool,
+    /// Share the fork's links with the same people as the source's. The fork's links are always private.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub with_link_guests: bool,
 }
 
 impl CreateFork {
@@ -301,6 +304,7 @@ impl CreateFork {
             run_jobs: false,
             share_volumes: false,
             allow_inconsistent_volumes: false,
+            with_link_guests: false,
         }
     }
 

@@ -107,6 +107,9 @@ pub struct Cluster {
     /// no DNS domain. Clients then connect to a gateway's address and send `server_name`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub endpoint: Option<String>,
+    /// The cluster's links that the caller may open, sorted by name.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub links: Vec<crate::link::LinkSummary>,
     #[schema(value_type = String, format = "date-time")]
     pub created_at: Timestamp,
     /// The time at which the cluster's time to live deletes it. Absent if it has none, or has deletion protection.

@@ -17,6 +17,12 @@ pub struct Defaults {
     /// Set if the organization may have no machines at all. It says why.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub machines_refusal: Option<String>,
+    /// Set if the fleet offers no links. It says why.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub links_refusal: Option<String>,
+    /// Set if the organization or its plan forbids public links. It says which.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub public_links_refusal: Option<String>,
 }
 
 /// A cloud provider that an organization may use.

@@ -212,6 +212,9 @@ pub struct ClusterSettings {
     /// Maximum number of dedicated cells for one organization, besides those of its first two quarantined
     /// clusters. If `None`, six.
     pub dedicated_cells_per_organization: Option<u32>,
+    /// Links live one label below this origin. Read it through [`FleetSettings::link_origin`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub link_origin: Option<crate::link::LinkOrigin>,
 }
 
 impl ClusterSettings {

@@ -5,6 +5,7 @@
 //! release deletes all of these gates together, with the branches for a closed gate.
 
 use crate::fleet::FleetSettings;
+use crate::link::LinkOrigin;
 use crate::version::CURRENT_FORMAT;
 
 /// A feature that needs the current format. Each variant says what release 0.2.0 would get wrong.
@@ -18,11 +19,18 @@ pub enum Gate {
     ForkOperation,
     /// A cell of release 0.2.0 takes the mirror of an automatic snapshot for a request to retain it.
     SnapshotMirrors,
+    /// A manager of release 0.2.0 knows no edges, and ends neither the shares nor the sessions of links.
+    Links,
 }
 
 impl FleetSettings {
     /// Returns true if no member can run the previous release anymore, so that the feature may be used.
     pub fn allows(&self, _gate: Gate) -> bool {
         self.format >= CURRENT_FORMAT
+    }
+
+    /// Returns the origin of links, or `None` if the operator has configured none or [`Gate::Links`] is closed.
+    pub fn link_origin(&self) -> Option<&LinkOrigin> {
+        self.clusters.link_origin.as_ref().filter(|_| self.allows(Gate::Links))
     }
 }

@@ -194,6 +194,9 @@ pub struct Invitation {
     pub role: String,
     /// The sender's email address. Null if a program has sent the invitation.
     pub invited_by: Option<String>,
+    /// For a guest: the URL of the link that was last shared with them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub link_url: Option<String>,
     #[schema(value_type = String, format = "date-time")]
     pub expires_at: Timestamp,
 }

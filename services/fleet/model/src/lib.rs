@@ -46,6 +46,7 @@ pub mod incident;
 pub mod isolation;
 pub mod key_rotation;
 pub mod labels;
+pub mod link;
 pub mod link_directives;
 pub mod member_disk;
 pub mod merge_patch;

@@ -32,4 +32,7 @@ pub struct SecurityPolicy {
     /// True if an operator's grant takes effect only when an admin has approved it.
     #[schema(value_type = Option<bool>)]
     pub require_grant_approval: bool,
+    /// True if every link needs a sign-in, including those that were made public earlier.
+    #[schema(value_type = Option<bool>)]
+    pub forbid_public_links: bool,
 }

@@ -127,6 +127,7 @@ impl FromDbRow for Cluster {
             operation: row.get("operation")?,
             server_name: server_name(&id),
             endpoint: None,
+            links: Vec::new(),
             expires_at: None,
             created_at: row.get("created_ms")?,
         })

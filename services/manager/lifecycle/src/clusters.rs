@@ -187,6 +187,7 @@ async fn insert(
         operation: None,
         server_name: server_name(&id),
         endpoint: None,
+        links: Vec::new(),
         created_at: state.now(),
         expires_at: None,
     };

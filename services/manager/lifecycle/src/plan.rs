@@ -239,6 +239,7 @@ mod tests {
                 suspended: false,
                 server_name: fleet_model::server_name(&id),
                 endpoint: None,
+                links: Vec::new(),
                 expires_at: None,
                 created_at: "2026-12-01T00:00:00Z".parse().unwrap(),
                 operation: None,

@@ -38,6 +38,9 @@ pub struct RestorePreview {
     /// The node pools that a fork with `nodes` gets.
     #[serde(default)]
     pub pools: Vec<PreviewPool>,
+    /// The links that a fork gets, with host names of its own.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub links: Vec<crate::link::PreviewLink>,
 }
 
 /// One write of a restore, an undelete or a fork.
