@@ -9,6 +9,7 @@
 //! Not here: limits on the network. Cells connect to addresses that tenants choose.
 
 mod files;
+mod replaceable;
 mod system_calls;
 #[cfg(test)]
 mod tests;
@@ -18,6 +19,8 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use rustix::thread::{CapabilitySet, capabilities, set_capabilities};
+
+pub use replaceable::directories_of_replaceable_file;
 
 /// Time for which a thread that has been joined may still be listed in `/proc`.
 const THREAD_EXIT_TIMEOUT: Duration = Duration::from_secs(5);

@@ -38,7 +38,7 @@ async fn every_cell_method_and_every_caller() {
     let ca_pem = fixture.ca.cert_pem().to_owned();
     let server = TlsServer { address: fixture.cell.rpc_address, name, ca_pem };
     let matrix = grpc::fleet_matrix(&server, &fixture.ca, removed, &[], "tests/authorization/cell.txt").await;
-    for caller in ["gateway", "provider"] {
+    for caller in ["gateway", "edge", "provider"] {
         matrix.assert_admits_only(caller, |_| false);
     }
     matrix.assert_admits_only("cell", |route| route.starts_with("Peer/"));
@@ -62,7 +62,7 @@ async fn every_provider_method_and_every_caller() {
     let provider = cloud_interface::ServerIdentity::new(provider, Default::default());
     cloud_interface::serve(listener, &provider, FakeProvider::new().shared(), &tasks);
     let matrix = grpc::fleet_matrix(&server, &ca, removed, &[], "tests/authorization/provider.txt").await;
-    for caller in ["gateway", "provider"] {
+    for caller in ["gateway", "edge", "provider"] {
         matrix.assert_admits_only(caller, |_| false);
     }
     let is_for_managers =

@@ -91,6 +91,9 @@ impl DataDirLayout {
     pub fn gateway(&self) -> PathBuf {
         self.root.join("gateway")
     }
+    pub fn edge(&self) -> PathBuf {
+        self.root.join("edge")
+    }
     pub fn cloud_local(&self) -> PathBuf {
         self.root.join("cloud-local")
     }

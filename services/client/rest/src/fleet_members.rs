@@ -12,7 +12,7 @@ use fleet_model::member_disk::ChooseDisk;
 use crate::{ClientError, ManagerClient, encode_segment};
 
 impl ManagerClient {
-    /// Lists the managers, cells, gateways and cloud providers, ordered by role and name.
+    /// Lists the managers, cells, gateways, edges and cloud providers, ordered by role and name.
     pub async fn fleet_members(&self) -> Result<Vec<FleetMember>, ClientError> {
         self.all_pages("/api/v1/fleet/members").await
     }

@@ -18,14 +18,15 @@ const FLEET_LEGEND: &str = "\
 # Every request is an empty message. An authorized call reaches the handler, which succeeds (200) or misses a field.
 # `tls` means that the server refused the handshake.
 #
-# anonymous  no certificate                              manager, cell, gateway, provider  a member with that role
-# foreign    a manager of another fleet                  dedicated                         a dedicated cell
-# tenant     a cluster's CA signed a manager's names     ex-ROLE                           a removed member
+# anonymous  no certificate                              manager, cell, gateway, edge, provider  a member with that role
+# foreign    a manager of another fleet                  dedicated                               a dedicated cell
+# tenant     a cluster's CA signed a manager's names     ex-ROLE                                 a removed member
 #
 ";
 
 /// The callers of [`fleet_matrix`] that are not members of the fleet.
-const OUTSIDERS: [&str; 6] = ["anonymous", "foreign", "tenant", "ex-manager", "ex-cell", "ex-gateway"];
+const OUTSIDERS: [&str; 7] =
+    ["anonymous", "foreign", "tenant", "ex-manager", "ex-cell", "ex-gateway", "ex-edge"];
 
 /// Returns all methods of the files in `proto/<directory>`, sorted, as `/package.Service/Method`.
 pub fn methods(directory: &str) -> Vec<String> {
@@ -94,10 +95,12 @@ pub async fn fleet_matrix(
         member("ex-manager", ca, FleetRole::Manager, removed),
         member("ex-cell", ca, FleetRole::Cell, removed),
         member("ex-gateway", ca, FleetRole::Gateway, removed),
+        member("ex-edge", ca, FleetRole::Edge, removed),
         member("manager", ca, FleetRole::Manager, FleetMemberId::generate()),
         member("cell", ca, FleetRole::Cell, FleetMemberId::generate()),
         member("dedicated", ca, FleetRole::Cell, FleetMemberId::generate()),
         member("gateway", ca, FleetRole::Gateway, FleetMemberId::generate()),
+        member("edge", ca, FleetRole::Edge, FleetMemberId::generate()),
         member("provider", ca, FleetRole::Provider, FleetMemberId::generate()),
     ];
 

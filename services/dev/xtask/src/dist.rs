@@ -159,7 +159,7 @@ fn debian_package(root: &Path, binaries: &Path, tree: &Path, file: &Path) -> Res
          Maintainer: The Roadstead authors\nDepends: libc6 (>= {}), libgcc-s1, passwd, ca-certificates\n\
          Recommends: e2fsprogs\nSuggests: nfs-common\n\
          Description: Hosted Kubernetes control planes\n \
-         The manager, cell, gateway, cloud providers, node agent and command-line client.\n",
+         The manager, cell, gateway, edge, cloud providers, node agent and command-line client.\n",
         crate::go_architecture(),
         libc.trim().trim_start_matches("glibc "),
     );
@@ -317,6 +317,7 @@ mod tests {
             "./lib/systemd/system/roadstead-cell.service",
             "./lib/systemd/system/roadstead-dedicated@.service",
             "./lib/systemd/system/roadstead-gateway.service",
+            "./lib/systemd/system/roadstead-edge.service",
             "./lib/systemd/system/roadstead-provider.service",
             "./usr/share/roadstead/examples/manager.yaml",
             "./usr/share/roadstead/monitoring/alerts.yaml",

@@ -1,4 +1,4 @@
-//! Enrollment, heartbeats and certificate renewal of a cell, gateway or cloud provider.
+//! Enrollment, heartbeats and certificate renewal of a cell, gateway, edge or cloud provider.
 //!
 //! [`join()`] exchanges a token for a certificate, once. At every later start, [`Member::load`] reads it from
 //! disk without a manager, and [`Member::spawn_heartbeats`] keeps the certificate and the fleet's settings
@@ -44,12 +44,13 @@ pub struct MemberReport {
     pub host: String,
     /// The advertised gRPC address of a cell or cloud provider.
     pub rpc_address: Option<HostPort>,
-    /// The advertised address to which gateways send a cell's clients, or through which managers probe a gateway.
+    /// The advertised address to which gateways send a cell's clients, through which managers probe a gateway, or to
+    /// which nodes connect at an edge.
     pub api_address: Option<HostPort>,
     pub admin_address: Option<HostPort>,
     /// The number of replicas that a cell accepts.
     pub max_replicas: u32,
-    /// True if the kernel of a cell or gateway lacks a feature with which it would confine itself.
+    /// True if the kernel of a cell, gateway or edge lacks a feature with which it would confine itself.
     pub unconfined: bool,
 }
 

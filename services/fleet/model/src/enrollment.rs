@@ -44,7 +44,7 @@ pub fn check_host(host: &str) -> Result<(), &'static str> {
     }
 }
 
-/// Request for a token with which one cell, gateway or cloud provider can join the fleet.
+/// Request for a token with which one cell, gateway, edge or cloud provider can join the fleet.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CreateEnrollmentToken {

@@ -25,19 +25,22 @@ pub enum FleetRole {
     Manager,
     Cell,
     Gateway,
+    /// Serves the links of clusters to their visitors.
+    Edge,
     /// A cloud provider.
     Provider,
 }
 
 impl FleetRole {
-    pub const ALL: [FleetRole; 4] =
-        [FleetRole::Manager, FleetRole::Cell, FleetRole::Gateway, FleetRole::Provider];
+    pub const ALL: [FleetRole; 5] =
+        [FleetRole::Manager, FleetRole::Cell, FleetRole::Gateway, FleetRole::Edge, FleetRole::Provider];
 
     pub fn as_str(self) -> &'static str {
         match self {
             FleetRole::Manager => "manager",
             FleetRole::Cell => "cell",
             FleetRole::Gateway => "gateway",
+            FleetRole::Edge => "edge",
             FleetRole::Provider => "provider",
         }
     }
@@ -53,7 +56,7 @@ impl fmt::Display for FleetRole {
     }
 }
 
-/// A manager, cell, gateway or cloud provider that belongs to the fleet.
+/// A manager, cell, gateway, edge or cloud provider that belongs to the fleet.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct FleetMember {
     #[schema(value_type = String, format = "uuid")]
@@ -69,11 +72,11 @@ pub struct FleetMember {
     /// True for a dedicated cell, which hosts one cluster at a time.
     #[serde(default)]
     pub dedicated: bool,
-    /// True for a cell or gateway whose kernel lacks Landlock or seccomp, with which it would confine itself.
+    /// True for a cell, gateway or edge whose kernel lacks Landlock or seccomp, with which it would confine itself.
     #[serde(default)]
     pub unconfined: bool,
     /// The `HOST:PORT` of the member's gRPC service. For a gateway, the address through which managers probe clusters,
-    /// or empty if it advertises none.
+    /// or empty if it advertises none. For an edge, the address to which nodes connect.
     pub address: String,
     /// The `HOST:PORT` of the member's admin port. Empty if it has none.
     pub admin_address: String,

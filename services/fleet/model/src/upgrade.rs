@@ -238,6 +238,7 @@ mod tests {
     fn managers_go_first_and_then_one_zone_after_the_other() {
         for (members, format, version, rollback, expected) in [
             ("gb=1 cb=1 ca2=1 mb=1 pa=1 ga=1 ca1=1 ma=1", 1, "2", false, "ma mb ca1 ca2 ga pa cb gb"),
+            ("eb=1 ea=1 gb=1 ga=1 cb=1 ma=1", 1, "2", false, "ma cb ga ea gb eb"),
             ("gb=2 cb=2 ca=2 mb=2 ma=2", 1, "1", true, "gb cb ca mb ma"),
             ("ma=2 ca=2 cb=1 cc=1X", 1, "2", false, "cb"),
             ("ma=1 ga=1 cb=1 cc=1", 1, "2", false, "ma cb ga cc"),

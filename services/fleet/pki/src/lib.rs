@@ -34,7 +34,7 @@ pub use backup_key::{BackupKeyWrapper, UnwrappedBackupKey};
 pub use fleet_key::{DecryptError, FleetKey};
 pub use key_file::{add_fleet_key, remove_old_fleet_keys};
 pub use member::{
-    CELL_ROLE, CERTIFICATE_LIFETIME, GATEWAY_ROLE, MANAGER_ROLE, MemberKey, MemberSubject, bundle_digest,
-    check_clock_skew, derived_member_id, is_renewal_due, key_hash, server_name, test_identity,
+    CELL_ROLE, CERTIFICATE_LIFETIME, EDGE_ROLE, GATEWAY_ROLE, MANAGER_ROLE, MemberKey, MemberSubject,
+    bundle_digest, check_clock_skew, derived_member_id, is_renewal_due, key_hash, server_name, test_identity,
 };
 pub use replacement::{ReplacementSigner, ReplicaGeneration};

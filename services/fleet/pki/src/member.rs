@@ -25,6 +25,7 @@ const MAX_CLOCK_SKEW: Duration = Duration::from_secs(60);
 pub const MANAGER_ROLE: &str = "manager";
 pub const CELL_ROLE: &str = "cell";
 pub const GATEWAY_ROLE: &str = "gateway";
+pub const EDGE_ROLE: &str = "edge";
 
 /// Starts the organization in a dedicated cell's certificate.
 const DEDICATED_PREFIX: &str = "dedicated:";
@@ -34,6 +35,7 @@ fn common_name(role: FleetRole) -> &'static str {
         FleetRole::Manager => MANAGER_ROLE,
         FleetRole::Cell => CELL_ROLE,
         FleetRole::Gateway => GATEWAY_ROLE,
+        FleetRole::Edge => EDGE_ROLE,
         FleetRole::Provider => cloud_interface::TLS_NAME,
     }
 }
@@ -67,7 +69,7 @@ impl MemberSubject {
             common_name: role.to_owned(),
             organizations: vec![format!("{prefix}{}/{}{suffix}", self.name, self.zone)],
             dns_names: vec![role.to_owned(), server_name(self.role, self.id)],
-            server: self.role != FleetRole::Gateway,
+            server: !matches!(self.role, FleetRole::Gateway | FleetRole::Edge),
             client: true,
             lifetime: CERTIFICATE_LIFETIME,
             ..CertificateProfile::default()

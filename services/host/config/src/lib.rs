@@ -5,6 +5,7 @@
 //!
 //! Not here: running a role (`host-roles`).
 
+mod edge;
 mod kubernetes;
 mod manager;
 mod member;
@@ -25,9 +26,10 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+pub use edge::EdgeFile;
 pub use host_installer::{default_data_dir, default_path};
 pub use kubernetes::{KubernetesSection, ServiceAccountRule};
-pub use manager::{BackupSection, ClientsSection, DatabaseSection, MailSection, ManagerFile};
+pub use manager::{BackupSection, ClientsSection, DatabaseSection, MailSection, ManagerFile, TlsSection};
 pub use member::{
     AllowPathsSection, CellFile, GatewayFile, LocalBackupSection, MemberSettings, ProviderEntry,
     ProviderFile, default_admin_port,

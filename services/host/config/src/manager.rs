@@ -13,6 +13,7 @@ use cell_server::DirectoryBackupKey;
 use client_cli::exit::CliError;
 use client_cli::layout::DataDirLayout;
 use fleet_model::fleet::{BackupSettings, ClusterSettings, FleetRole, MAX_FLUSH_INTERVAL_SECONDS};
+use fleet_model::link::LinkOrigin;
 use fleet_model::shard::ShardName;
 use fleet_model::sign_up::SignUpRules;
 use fleet_model::{AddressRange, HostPort, SecretString};
@@ -153,6 +154,7 @@ pub struct ClustersSection {
     pub default_replicas: Option<u8>,
     pub deletion_retention: Option<TimeSpan>,
     pub dedicated_cells_per_organization: Option<u32>,
+    pub link_origin: Option<LinkOrigin>,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -304,7 +306,7 @@ impl ManagerFile {
         let rules = [
             (
                 pod_rules().all(|rule| rule.role != FleetRole::Manager),
-                "a role in kubernetes.serviceAccounts must be cell, gateway or provider",
+                "a role in kubernetes.serviceAccounts must be cell, gateway, edge or provider",
             ),
             (
                 pod_rules().all(|rule| {
@@ -536,6 +538,7 @@ impl ManagerFile {
                 default_replicas: clusters.default_replicas,
                 deletion_retention_seconds: clusters.deletion_retention.map(|time| time.seconds),
                 dedicated_cells_per_organization: clusters.dedicated_cells_per_organization,
+                link_origin: clusters.link_origin.clone(),
             },
             backup: self.backup.as_ref().map(|backup| BackupSettings {
                 url: backup.url.clone(),

@@ -1,4 +1,4 @@
-//! `cell.yaml`, `gateway.yaml` and `provider.yaml`: the roles that join a fleet. See
+//! `cell.yaml`, `gateway.yaml` and `provider.yaml`, and the settings of every role that joins a fleet. See
 //! `services/run/packaging/examples` for the meaning of each setting.
 
 use std::net::{IpAddr, SocketAddr};
@@ -14,6 +14,7 @@ use fleet_model::store::UpdateStorage;
 use ipnet::IpNet;
 use serde::{Deserialize, Deserializer, Serialize};
 
+use super::edge::EdgeFile;
 use super::values::{ByteSize, TimeSpan};
 use super::{
     BackupSection, Port, PortSection, check_rules, default_data_dir, host_name, read, resolve_paths,
@@ -26,6 +27,12 @@ const DEFAULT_MAX_REPLICAS: u32 = 10_000;
 /// Leaves the resolver time for its second name server, which it asks after five seconds.
 const LOOKUP_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(8);
 
+/// Two failed health checks at a two-second interval.
+pub(super) const DEFAULT_DRAIN_DELAY: TimeSpan = TimeSpan { seconds: 5 };
+
+/// Enough for every request but a watch or a WebSocket, which its client resumes elsewhere.
+pub(super) const DEFAULT_DRAIN_TIMEOUT: TimeSpan = TimeSpan { seconds: 30 };
+
 /// Each role has its own port, so that several roles can share a machine.
 pub fn default_admin_port(role: FleetRole) -> u16 {
     match role {
@@ -33,6 +40,7 @@ pub fn default_admin_port(role: FleetRole) -> u16 {
         FleetRole::Cell => 9441,
         FleetRole::Gateway => 9442,
         FleetRole::Provider => 9443,
+        FleetRole::Edge => 9444,
     }
 }
 
@@ -58,6 +66,7 @@ impl MemberSettings {
         match role {
             FleetRole::Cell => CellFile::default().member(),
             FleetRole::Provider => ProviderFile::default().member(),
+            FleetRole::Edge => EdgeFile::default().member(),
             FleetRole::Gateway | FleetRole::Manager => GatewayFile::default().member(),
         }
     }
@@ -67,12 +76,13 @@ impl MemberSettings {
         Ok(match role {
             FleetRole::Cell => CellFile::load(path)?.member(),
             FleetRole::Gateway => GatewayFile::load(path)?.member(),
+            FleetRole::Edge => EdgeFile::load(path)?.member(),
             FleetRole::Provider => ProviderFile::load(path)?.member(),
             FleetRole::Manager => bail!("a manager does not join; it uses the database directly"),
         })
     }
 
-    fn new(
+    pub(super) fn new(
         role: FleetRole,
         managers: &[HostPort],
         name: &Option<Slug>,
@@ -175,7 +185,7 @@ pub struct AllowPathsSection {
 }
 
 impl AllowPathsSection {
-    fn resolve(&mut self, directory: &Path) {
+    pub(super) fn resolve(&mut self, directory: &Path) {
         resolve_paths(directory, self.read.iter_mut().chain(&mut self.write).map(Some));
     }
 }
@@ -359,10 +369,8 @@ impl Default for GatewayFile {
             whole_loopback: false,
             admin: PortSection::default(),
             proxy_protocol: ProxyProtocolSection::default(),
-            // Two failed health checks at a two-second interval.
-            drain_delay: TimeSpan { seconds: 5 },
-            // Enough for every request but a watch, which its client resumes elsewhere.
-            drain_timeout: TimeSpan { seconds: 30 },
+            drain_delay: DEFAULT_DRAIN_DELAY,
+            drain_timeout: DEFAULT_DRAIN_TIMEOUT,
             allow_paths: AllowPathsSection::default(),
         }
     }

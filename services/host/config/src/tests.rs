@@ -31,6 +31,9 @@ fn examples_load() {
         CellFile::load(&example(FleetRole::Cell)).unwrap().to_cell_config(base_ids::CellId::generate());
     assert_eq!((cell.memory_limit_bytes, cell.activity.hibernate_after_seconds), (Some(48 << 30), 900));
     assert_eq!(GatewayFile::load(&example(FleetRole::Gateway)).unwrap().proxy_protocol.from.len(), 1);
+    let edge = EdgeFile::load(&example(FleetRole::Edge)).unwrap();
+    assert_eq!(edge.node_address().unwrap().to_string(), "edge-1.example.com:7444");
+    assert_eq!(edge.certificate(), EdgeFile::default().certificate());
     assert_eq!(ProviderFile::load(&example(FleetRole::Provider)).unwrap().command.len(), 3);
 }
 
@@ -56,12 +59,13 @@ fn examples_show_every_setting() {
     check::<ManagerFile>(FleetRole::Manager);
     check::<CellFile>(FleetRole::Cell);
     check::<GatewayFile>(FleetRole::Gateway);
+    check::<EdgeFile>(FleetRole::Edge);
     check::<ProviderFile>(FleetRole::Provider);
 }
 
 #[test]
 fn mistakes_are_explained() {
-    use FleetRole::{Cell, Gateway, Manager};
+    use FleetRole::{Cell, Edge, Gateway, Manager};
 
     for (role, text, expected) in [
         (
@@ -85,6 +89,9 @@ fn mistakes_are_explained() {
         (Cell, "[", "x.yaml:"),
         (Gateway, "listen: []", "at least one address"),
         (Gateway, "proxyProtocol: {from: [everyone]}", "is not a CIDR"),
+        (Edge, "plainHttp: true\ntls: {certFile: a, keyFile: b}", "only one of tls and plainHttp"),
+        (Edge, "nodes: {listen: '0.0.0.0:0'}", "needs a fixed port"),
+        (Manager, "clusters: {domain: a.example, linkOrigin: 'http://b.example'}", "only below .localhost"),
         (Manager, "", "set clusters.domain"),
         (Manager, "clusters: {domain: '*.example.com'}", "without `*.`"),
         (Manager, "clusters: {domain: a.example, defaultReplicas: 2}", "1, 3 or 5"),

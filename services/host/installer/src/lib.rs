@@ -120,6 +120,9 @@ impl ServiceUnit {
             ServiceUnit::Role(FleetRole::Gateway) => {
                 include_str!("../../../run/packaging/systemd/roadstead-gateway.service")
             }
+            ServiceUnit::Role(FleetRole::Edge) => {
+                include_str!("../../../run/packaging/systemd/roadstead-edge.service")
+            }
             ServiceUnit::Role(FleetRole::Provider) => {
                 include_str!("../../../run/packaging/systemd/roadstead-provider.service")
             }
@@ -177,6 +180,18 @@ impl SystemdService {
         Ok(SystemdService { unit, user, data_dir: data_dir.to_owned() })
     }
 
+    /// Fails if the service could not read `file`, which belongs to the operator and so keeps its owner.
+    pub fn check_can_read(&self, file: &Path) -> Result<()> {
+        check_is_visible(file)?;
+        let user = &self.user;
+        run(Command::new("runuser").args(["-u", user, "--", "test", "-r"]).arg(file)).with_context(|| {
+            format!(
+                "the user {user} cannot read {}; let the group {user} read the file and enter its directories",
+                file.display()
+            )
+        })
+    }
+
     /// Gives the data directory to the service's user, enables the service, and waits until it is ready.
     /// Returns a line to print.
     pub fn start(self) -> Result<String> {
@@ -217,15 +232,20 @@ fn check_plain_path(path: &Path) -> Result<()> {
     Ok(())
 }
 
+fn check_is_visible(path: &Path) -> Result<()> {
+    if let Some(hidden) = HIDDEN_DIRECTORIES.iter().find(|hidden| path.starts_with(hidden)) {
+        bail!(
+            "a service cannot use {}, because it does not see {hidden}; choose another path",
+            path.display()
+        );
+    }
+    Ok(())
+}
+
 /// Returns the settings that point the unit at these paths, or `None` if they are the unit's own.
 fn drop_in(service: ServiceUnit, binary: &Path, config: &Path, data_dir: &Path) -> Result<Option<String>> {
     for path in [binary, config, data_dir] {
-        if let Some(hidden) = HIDDEN_DIRECTORIES.iter().find(|hidden| path.starts_with(hidden)) {
-            bail!(
-                "a service cannot use {}, because it does not see {hidden}; choose another path",
-                path.display()
-            );
-        }
+        check_is_visible(path)?;
         check_plain_path(path)?;
     }
     if binary == Path::new(PACKAGED_BINARY)

@@ -1,4 +1,4 @@
-//! Confines a cell or a gateway to the files that its configuration names.
+//! Confines a cell, a gateway or an edge to the files that its configuration names.
 //!
 //! Only the configuration file decides. The data directory and the fleet's settings must not, because a process that an
 //! attacker controls can rewrite them for its next start.
@@ -8,12 +8,12 @@ use std::path::Path;
 use anyhow::{Context, Result};
 use base_confine::{AllowedPaths, Confinement};
 use fleet_model::fleet::FleetRole;
-use host_config::{CellFile, GatewayFile};
+use host_config::{CellFile, EdgeFile, GatewayFile};
 
 use crate::RunOptions;
 use crate::member::{cell_id, load_member};
 
-/// Confines this process if it is to run a cell or a gateway. Call it before any thread starts.
+/// Confines this process if it is to run a cell, a gateway or an edge. Call it before any thread starts.
 ///
 /// # Errors
 /// Fails if the configuration is invalid, if the member has not joined, or if the kernel refuses a feature that it has.
@@ -24,6 +24,14 @@ pub fn confine(role: FleetRole, options: &RunOptions) -> Result<Confinement> {
         FleetRole::Gateway => {
             let file = GatewayFile::load(&config)?;
             AllowedPaths { read: file.allow_paths.read.clone(), write: file.writable_paths() }
+        }
+        FleetRole::Edge => {
+            let file = EdgeFile::load(&config)?;
+            let mut read = file.allow_paths.read.clone();
+            for path in file.certificate_paths() {
+                read.extend(base_confine::directories_of_replaceable_file(&path));
+            }
+            AllowedPaths { read, write: file.writable_paths() }
         }
         // A manager holds the fleet's keys, so confinement would protect little. A provider runs a program.
         FleetRole::Manager | FleetRole::Provider => return Ok(Confinement::default()),

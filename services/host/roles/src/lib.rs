@@ -1,4 +1,4 @@
-//! Runs the processes of a fleet: managers, cells, gateways and cloud providers.
+//! Runs the processes of a fleet: managers, cells, gateways, edges and cloud providers.
 //!
 //! Start with [`confine()`] and [`run`]. [`manager`], [`member`] and [`cloud_local`] are the services, and [`process`]
 //! is what they have in common.
@@ -53,6 +53,7 @@ pub fn run(role: FleetRole, options: RunOptions) -> LocalBoxFuture<'static, Resu
             FleetRole::Manager => manager::run(&options).await,
             FleetRole::Cell => member::run_cell(&options).await,
             FleetRole::Gateway => member::run_gateway(&options).await,
+            FleetRole::Edge => member::run_edge(&options).await,
             FleetRole::Provider => member::run_provider(&options).await,
         }
     })

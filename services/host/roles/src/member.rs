@@ -1,4 +1,4 @@
-//! `roadstead cell run`, `roadstead gateway run` and `roadstead provider run`.
+//! `roadstead ROLE run` for a cell, a gateway, an edge and a cloud provider.
 //!
 //! A member starts from the certificate and settings on its disk, so it needs no manager.
 
@@ -13,10 +13,11 @@ use base_net::tasks::TaskGroup;
 use cell_server::{Cell, CellConfig};
 use client_cli::exit::CliError;
 use cloud_interface::{IDENTITY_FILE, ProviderIdentity};
+use fleet_edge::{CertificateFiles, EdgeConfig, EdgeLimits};
 use fleet_gateway::{Gateway, GatewayConfig};
 use fleet_member::{Member, MemberCredentials, MemberError};
 use fleet_model::fleet::{ALL_NETWORKS, FleetRole};
-use host_config::{CellFile, GatewayFile, MemberSettings, ProviderFile};
+use host_config::{CellFile, EdgeFile, GatewayFile, MemberSettings, ProviderFile};
 use serde::{Deserialize, Serialize};
 
 use super::process::ServiceProcess;
@@ -298,13 +299,59 @@ pub(crate) async fn run_gateway(args: &RunOptions) -> Result<()> {
     gateway.register_readiness_check(&process.admin);
     process.report_ready(&())?;
 
-    let outcome = serve_until_stopped(&mut process, &member).await;
-    let drain = async {
-        tokio::time::sleep(file.drain_delay.duration()).await;
-        gateway.drain(file.drain_timeout.duration()).await;
+    let drain = gateway.drain(file.drain_timeout.duration());
+    serve_and_drain(process, &member, file.drain_delay.duration(), drain).await
+}
+
+pub(crate) async fn run_edge(args: &RunOptions) -> Result<()> {
+    let file = EdgeFile::load(&args.config_path(FleetRole::Edge))?;
+    let node_address = file.node_address()?;
+    let mut settings = file.member();
+    settings.api = Some(file.node_port());
+    let (mut process, member) = start_process(args, &mut settings).await?;
+    if !wait_until_allowed(&mut process, &member, &settings, drop).await? {
+        return Ok(());
+    }
+
+    let config = EdgeConfig {
+        data_dir: settings.data_dir.clone(),
+        listen: file.listen,
+        node_listen: file.node_port().listen,
+        node_address,
+        certificate: file
+            .certificate()
+            .map(|tls| CertificateFiles { chain: tls.cert_file, key: tls.key_file }),
+        proxy_protocol_from: file.proxy_protocol.from.iter().map(|cidr| cidr.0).collect(),
+        limits: EdgeLimits::for_file_limit(process.file_limit),
+    };
+
+    spawn_heartbeats(&member, settings, &process.tasks);
+    let edge = tokio::select! {
+        edge = fleet_edge::start(config, member.link(), &process.tasks) => edge?,
+        () = process.signals.recv() => return Ok(()),
+    };
+    edge.register_metrics(&process.admin);
+    edge.register_readiness_check(&process.admin);
+    process.report_ready(&())?;
+
+    let drain = edge.drain(file.drain_timeout.duration());
+    serve_and_drain(process, &member, file.drain_delay.duration(), drain).await
+}
+
+/// Serves until the process must stop. It then gives load balancers the time `delay` to notice, and runs `drain`.
+async fn serve_and_drain(
+    mut process: ServiceProcess,
+    member: &Member,
+    delay: Duration,
+    drain: impl Future<Output = ()>,
+) -> Result<()> {
+    let outcome = serve_until_stopped(&mut process, member).await;
+    let delayed_drain = async {
+        tokio::time::sleep(delay).await;
+        drain.await;
     };
     tokio::select! {
-        _ = drain => {}
+        () = delayed_drain => {}
         // A second signal closes the remaining connections.
         () = process.signals.recv() => {}
     }

@@ -1,4 +1,4 @@
-//! `roadstead cell join`, `roadstead gateway join` and `roadstead provider join`.
+//! `roadstead ROLE join` for a cell, a gateway, an edge and a cloud provider.
 //!
 //! Everything that can fail on this machine is tried before the token is sent, because it works only once.
 
@@ -13,9 +13,12 @@ use client_cli::args::EnrollArgs;
 use client_cli::exit::CliError;
 use client_cli::output::print_line;
 use fleet_member::{JoinOptions, Member, MemberError};
+use fleet_model::HostPort;
 use fleet_model::fleet::FleetRole;
 use futures::future::LocalBoxFuture;
-use host_config::{CellFile, MemberSettings, Port, PortSection, ProviderFile, host_port, name_or_host_name};
+use host_config::{
+    CellFile, EdgeFile, MemberSettings, Port, PortSection, ProviderFile, host_port, name_or_host_name,
+};
 use host_installer::{ServiceUnit, SystemdService};
 use host_roles::member::{forbidden_backup_directory, write_identity};
 use serde::Serialize;
@@ -57,6 +60,7 @@ async fn execute(role: FleetRole, mut args: EnrollArgs) -> Result<()> {
     if is_new_file {
         let chosen = new_config(unit, &args).await?;
         match unit {
+            ServiceUnit::Role(FleetRole::Edge) => write_config(&path, &edge_config(chosen))?,
             ServiceUnit::Role(_) => write_config(&path, &chosen)?,
             ServiceUnit::Dedicated(_) => {
                 let shared = host_config::default_path(role);
@@ -75,6 +79,13 @@ async fn execute(role: FleetRole, mut args: EnrollArgs) -> Result<()> {
     host_installer::give_to_directory_owner(&data_dir)?;
     if role == FleetRole::Cell {
         allow_backup_directory(&path, is_new_file, &member)?;
+    }
+    if role == FleetRole::Edge {
+        let address = EdgeFile::load(&path)?.node_address()?;
+        print_line(&format!(
+            "nodes connect to it at {address}; if some cannot, change `nodes.advertise` in {}",
+            path.display()
+        ))?;
     }
     Ok(print_line(&match service {
         Some(service) => service.start()?,
@@ -138,7 +149,23 @@ async fn enroll(
     if !args.managers.is_empty() {
         settings.managers.clone_from(&args.managers);
     }
-    check_options(args, &settings, path)?;
+    let edge = (role == FleetRole::Edge).then(|| EdgeFile::load(path)).transpose()?;
+    let advertised = match &edge {
+        Some(edge) => Some(edge.node_address()?),
+        None => settings.rpc.as_ref().unwrap_or(&settings.admin).known_address(),
+    };
+    check_options(args, &settings, advertised.as_ref(), path)?;
+
+    let certificate_paths = edge.as_ref().map(EdgeFile::certificate_paths).unwrap_or_default();
+    for file in &certificate_paths {
+        fs::File::open(file).with_context(|| {
+            format!(
+                "cannot read {}; put the wildcard certificate and its key there, or set `tls` in {}",
+                file.display(),
+                path.display()
+            )
+        })?;
+    }
 
     let data_dir = settings.data_dir.clone();
     host_installer::prepare_data_dir(unit, &data_dir)?;
@@ -160,6 +187,9 @@ async fn enroll(
     };
 
     let service = args.install.then(|| SystemdService::install(unit, path, &data_dir)).transpose()?;
+    if let Some(service) = &service {
+        certificate_paths.iter().try_for_each(|file| service.check_can_read(file))?;
+    }
     let member = fleet_member::join(&data_dir, &options, listeners).await.map_err(explain_wrong_port)?;
     if role == FleetRole::Provider {
         write_identity(&member, &ProviderFile::load(path)?)?;
@@ -190,15 +220,17 @@ fn explain_wrong_port(error: MemberError) -> anyhow::Error {
 }
 
 /// Refuses options that contradict the file, because the service will read only the file.
-fn check_options(args: &EnrollArgs, settings: &MemberSettings, path: &Path) -> Result<()> {
+fn check_options(
+    args: &EnrollArgs,
+    settings: &MemberSettings,
+    advertised: Option<&HostPort>,
+    path: &Path,
+) -> Result<()> {
     if settings.managers.is_empty() {
         return Err(usage(format!("pass --manager, or set `managers` in {}", path.display())));
     }
-    let advertised = settings.rpc.as_ref().unwrap_or(&settings.admin).known_address();
     let is_advertised = |host: &String| {
-        advertised
-            .as_ref()
-            .is_some_and(|address| host_port(host, address.port()).is_ok_and(|given| given == *address))
+        advertised.is_some_and(|address| host_port(host, address.port()).is_ok_and(|given| given == *address))
     };
     let agreements = [
         ("--name", args.name.is_none() || settings.name.is_none() || args.name == settings.name),
@@ -218,12 +250,13 @@ fn check_options(args: &EnrollArgs, settings: &MemberSettings, path: &Path) -> R
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct NewConfig {
-    managers: Vec<fleet_model::HostPort>,
+    managers: Vec<HostPort>,
     name: base_ids::Slug,
     data_dir: PathBuf,
     listen: Option<[SocketAddr; 1]>,
     rpc: Option<PortSection>,
     api: Option<PortSection>,
+    nodes: Option<PortSection>,
     admin: PortSection,
 }
 
@@ -261,12 +294,15 @@ async fn new_config(unit: ServiceUnit, args: &EnrollArgs) -> Result<NewConfig> {
     };
 
     let admin_port = defaults.admin.listen.port();
+    let node_port = (role == FleetRole::Edge).then(|| EdgeFile::default().node_port());
     Ok(NewConfig {
         name: member_name(unit, args.name.as_ref())?,
         data_dir: args.data.clone().unwrap_or(defaults.data_dir),
-        listen: (role == FleetRole::Gateway).then_some([SocketAddr::new(wildcard, 443)]),
+        listen: matches!(role, FleetRole::Gateway | FleetRole::Edge)
+            .then_some([SocketAddr::new(wildcard, 443)]),
         rpc: defaults.rpc.as_ref().map(section).transpose()?,
         api: defaults.api.as_ref().map(section).transpose()?,
+        nodes: node_port.as_ref().map(section).transpose()?,
         // The admin port has no authentication, so it listens only on the network of the managers.
         admin: PortSection {
             listen: Some(SocketAddr::new(source, admin_port)),
@@ -274,6 +310,21 @@ async fn new_config(unit: ServiceUnit, args: &EnrollArgs) -> Result<NewConfig> {
         },
         managers: defaults.managers,
     })
+}
+
+/// Returns the file of an edge. Its advertised host is for nodes, so it says nothing about the admin port.
+fn edge_config(chosen: NewConfig) -> EdgeFile {
+    let defaults = EdgeFile::default();
+    EdgeFile {
+        managers: chosen.managers,
+        name: Some(chosen.name),
+        data_dir: Some(chosen.data_dir),
+        listen: chosen.listen.map_or(defaults.listen, |[listen]| listen),
+        tls: defaults.certificate(),
+        nodes: chosen.nodes.unwrap_or_default(),
+        admin: PortSection { advertise: None, ..chosen.admin },
+        ..defaults
+    }
 }
 
 /// Returns the file of a dedicated cell. It treats clusters like the machine's `shared` cell, but has its own keys
@@ -321,12 +372,26 @@ mod tests {
 
     use super::*;
 
-    #[tokio::test]
-    async fn dedicated_cells_of_one_machine_share_rules_but_no_name_port_directory_or_key() {
-        let line = "join --manager 127.0.0.1:8444 --token t --ca-hash h --name box --dedicated --install";
+    fn parse(options: &str) -> EnrollArgs {
+        let line = format!("join --manager 127.0.0.1:8444 --token t --ca-hash h --name box {options}");
         let matches =
             EnrollArgs::augment_args(clap::Command::new("join")).try_get_matches_from(line.split(' '));
-        let args = EnrollArgs::from_arg_matches(&matches.unwrap()).unwrap();
+        EnrollArgs::from_arg_matches(&matches.unwrap()).unwrap()
+    }
+
+    #[tokio::test]
+    async fn an_edge_advertises_its_public_name_only_to_nodes() {
+        let chosen = new_config(FleetRole::Edge.into(), &parse("--advertise edge-1.example.com")).await;
+        let file = edge_config(chosen.unwrap());
+
+        assert_eq!(file.node_address().unwrap().to_string(), "edge-1.example.com:7444");
+        assert_eq!(file.listen.to_string(), "0.0.0.0:443");
+        assert_eq!(file.member().admin.known_address().unwrap().to_string(), "127.0.0.1:9444");
+    }
+
+    #[tokio::test]
+    async fn dedicated_cells_of_one_machine_share_rules_but_no_name_port_directory_or_key() {
+        let args = parse("--dedicated --install");
         assert!(select_unit(FleetRole::Gateway, args.dedicated, |_| false).is_err());
         let is_taken = |unit: ServiceUnit| matches!(unit, ServiceUnit::Dedicated(1));
         let unit = select_unit(FleetRole::Cell, args.dedicated, is_taken).unwrap();

@@ -37,7 +37,7 @@ pub enum PodCommand {
     },
     /// Enroll with the pod's service account token, unless this volume has a valid certificate
     Join {
-        /// `cell`, `gateway` or `provider`
+        /// `cell`, `gateway`, `edge` or `provider`
         role: String,
         /// File that contains the projected token
         #[arg(long, value_name = "FILE")]

@@ -258,7 +258,7 @@ fn add_fleet_metrics(metrics: &mut MetricSet, status: &FleetStatus) {
     let help = "1 if the fleet has no cell, no gateway or no backup store";
     metrics.labeled_gauge(&name("part_missing"), help, "part", status.missing_parts());
     let unconfined = status.members.iter().filter(|member| member.unconfined).count();
-    let help = "Cells and gateways whose kernel lacks Landlock or seccomp";
+    let help = "Cells, gateways and edges whose kernel lacks Landlock or seccomp";
     metrics.gauge(&name("members_unconfined"), help, unconfined);
 
     let cells = status.cells.iter().map(|CellStatus { name, zone, reachable, .. }| {

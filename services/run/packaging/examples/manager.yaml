@@ -52,7 +52,7 @@ api:
 #  # CIDRs of load balancers that start each connection with a PROXY protocol header. Default: none.
 #  from: [10.0.0.0/28]
 
-# The gRPC service with which cells, gateways and cloud providers enroll and stay in contact.
+# The gRPC service with which cells, gateways, edges and cloud providers enroll and stay in contact.
 fleet:
   # Default: 0.0.0.0:8444.
   listen: 0.0.0.0:8444
@@ -84,6 +84,9 @@ clusters:
   deletionRetention: 7d
   # Dedicated cells that one organization may use, besides those of its first two quarantined clusters. Default: 6.
   dedicatedCellsPerOrganization: 6
+  # Links live one label below this origin. Point the wildcard record of its domain at the edges. Its registrable domain
+  # must differ from those of api.url and clusters.domain. Default: the fleet has no links.
+  #linkOrigin: https://apps.example.net
 
 # The URLs that tenants give to the manager, such as issuers and webhooks, may lead to public addresses only, with
 # these exceptions.

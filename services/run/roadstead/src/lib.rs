@@ -15,8 +15,8 @@ use anyhow::{Context, Result, anyhow};
 use cell_server::{CellError, FormatError};
 use clap::FromArgMatches;
 use client_cli::args::{
-    CellArgs, CellCommand, ClientArgs, ClientCommand, FleetCommand, FleetKeyCommand, FleetRecoveryCommand,
-    GatewayCommand, ManagerCommand, ProviderCommand, RunArgs,
+    CellArgs, CellCommand, ClientArgs, ClientCommand, EdgeCommand, FleetCommand, FleetKeyCommand,
+    FleetRecoveryCommand, GatewayCommand, ManagerCommand, ProviderCommand, RunArgs,
 };
 use client_cli::{Program, exit};
 use fleet_model::fleet::FleetRole;
@@ -82,6 +82,7 @@ fn role_to_run(command: &CliCommand) -> Option<(FleetRole, &RunArgs)> {
             Some((FleetRole::Cell, args))
         }
         CliCommand::Gateway(GatewayCommand::Run(args)) => Some((FleetRole::Gateway, args)),
+        CliCommand::Edge(EdgeCommand::Run(args)) => Some((FleetRole::Edge, args)),
         CliCommand::Provider(ProviderCommand::Run(args)) => Some((FleetRole::Provider, args)),
         _ => None,
     }
@@ -104,6 +105,7 @@ fn run_in_runtime(cli: Cli, version: &'static str) -> Result<()> {
         CliCommand::Up(_)
             | CliCommand::Manager(_)
             | CliCommand::Gateway(_)
+            | CliCommand::Edge(_)
             | CliCommand::Provider(_)
             | CliCommand::Pod(_)
             | CliCommand::Client(ClientCommand::Fleet(_) | ClientCommand::Cell(_))
@@ -162,6 +164,8 @@ async fn run(cli: Cli, version: &'static str, confinement: Confinement) -> Resul
         },
         CliCommand::Gateway(GatewayCommand::Join(args)) => join::run(FleetRole::Gateway, args).await,
         CliCommand::Gateway(GatewayCommand::Run(args)) => run_role(FleetRole::Gateway, args).await,
+        CliCommand::Edge(EdgeCommand::Join(args)) => join::run(FleetRole::Edge, args).await,
+        CliCommand::Edge(EdgeCommand::Run(args)) => run_role(FleetRole::Edge, args).await,
         CliCommand::Provider(ProviderCommand::Join(args)) => join::run(FleetRole::Provider, args).await,
         CliCommand::Provider(ProviderCommand::Run(args)) => run_role(FleetRole::Provider, args).await,
         CliCommand::CloudLocal { config } => host_roles::cloud_local::run(config).await,

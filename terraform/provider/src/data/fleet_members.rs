@@ -1,4 +1,4 @@
-//! `data.roadstead_fleet_members`: the managers, cells, gateways and cloud providers of the fleet.
+//! `data.roadstead_fleet_members`: the managers, cells, gateways, edges and cloud providers of the fleet.
 
 use async_trait::async_trait;
 use fleet_model::fleet::FleetMember;
@@ -19,18 +19,19 @@ impl DataSource for FleetMembersDataSource {
     fn schema(&self) -> Schema {
         let member = [
             Attribute::text("id", "ID of the member."),
-            Attribute::text("role", "`manager`, `cell`, `gateway` or `provider`."),
+            Attribute::text("role", "`manager`, `cell`, `gateway`, `edge` or `provider`."),
             Attribute::text("name", "Name of the member, unique within its role."),
             Attribute::text("zone", "Failure domain of the member."),
             Attribute::text("host", "Machine on which the member runs."),
             Attribute::bool("dedicated", "Whether the member is a dedicated cell."),
             Attribute::bool(
                 "unconfined",
-                "Whether the kernel of a cell or gateway lacks Landlock or seccomp.",
+                "Whether the kernel of a cell, gateway or edge lacks Landlock or seccomp.",
             ),
             Attribute::text(
                 "address",
-                "`HOST:PORT` of the member's gRPC service, or at which managers probe a gateway.",
+                "`HOST:PORT` of the member's gRPC service, at which managers probe a gateway, or at which nodes \
+                 reach an edge.",
             ),
             Attribute::text("admin_address", "`HOST:PORT` of the member's admin port. Null if it has none."),
             Attribute::text("version", "Roadstead version that the member runs."),
@@ -41,7 +42,7 @@ impl DataSource for FleetMembersDataSource {
             ),
         ];
         Schema {
-            description: "Lists the managers, cells, gateways and cloud providers of the fleet. It requires the \
+            description: "Lists the managers, cells, gateways, edges and cloud providers of the fleet. It requires the \
              operator role.",
             attributes: vec![
                 Attribute::set("members", "All members.", member.map(Attribute::computed).into()).computed(),

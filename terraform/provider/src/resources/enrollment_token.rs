@@ -1,4 +1,4 @@
-//! The ephemeral `roadstead_enrollment_token`: the token with which one cell, gateway or cloud provider joins the fleet.
+//! The ephemeral `roadstead_enrollment_token`: the token with which one new member joins the fleet.
 
 use async_trait::async_trait;
 use client_rest::{ClientError, ManagerClient};
@@ -25,7 +25,7 @@ impl TokenIssuer for EnrollmentTokenIssuer {
 
     fn attributes(&self) -> Vec<Attribute> {
         vec![
-            Attribute::text("role", "Role of the new member: `cell`, `gateway` or `provider`.")
+            Attribute::text("role", "Role of the new member: `cell`, `gateway`, `edge` or `provider`.")
                 .required()
                 .with_validator(validate_role),
             Attribute::text("zone", "Failure domain of the new member, such as an availability zone.")
@@ -126,7 +126,9 @@ async fn is_usable(client: &ManagerClient, id: &str) -> Result<bool, ClientError
 
 fn parse_role(text: &str) -> Result<FleetRole, String> {
     FleetRole::parse(text).filter(|role| *role != FleetRole::Manager).ok_or_else(|| {
-        format!("{text:?} is not a valid role. Use cell, gateway or provider. A manager needs no token.")
+        format!(
+            "{text:?} is not a valid role. Use cell, gateway, edge or provider. A manager needs no token."
+        )
     })
 }
 

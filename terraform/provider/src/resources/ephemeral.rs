@@ -39,7 +39,7 @@ static TOKENS: [EphemeralToken; 4] = [
     },
     EphemeralToken {
         issuer: &EnrollmentTokenIssuer,
-        description: "A single-use token with which one cell, gateway or cloud provider joins the fleet. It requires the \
+        description: "A single-use token with which one cell, gateway, edge or cloud provider joins the fleet. It requires the \
          operator role. Pass it to a provisioner or to a write-only argument.",
         revoke_on_close: false,
     },

@@ -14,10 +14,10 @@ use super::verbs::{OutputArgs, WaitArgs};
 
 #[derive(Debug, Subcommand)]
 pub enum FleetMemberCommand {
-    /// Manage the tokens with which cells, gateways and cloud providers join the fleet
+    /// Manage the tokens with which cells, gateways, edges and cloud providers join the fleet
     #[command(subcommand)]
     Token(EnrollmentTokenCommand),
-    /// List the fleet's managers, cells, gateways and cloud providers
+    /// List the fleet's managers, cells, gateways, edges and cloud providers
     #[command(after_help = examples(&["roadstead fleet members"]))]
     Members {
         #[command(flatten)]
@@ -25,11 +25,11 @@ pub enum FleetMemberCommand {
     },
     /// Remove a member from the fleet for good, and refuse its certificate
     ///
-    /// Drain a cell first, and stop a manager first. For a gateway or a provider that is online, the command asks.
+    /// Drain a cell first, and stop a manager first. For another member that is online, the command asks.
     #[command(after_help = examples(&["roadstead fleet remove gateway gateway-2"]))]
     Remove {
         /// Role of the member
-        #[arg(value_parser = role_parser(&["manager", "cell", "gateway", "provider"]))]
+        #[arg(value_parser = role_parser(&["manager", "cell", "gateway", "edge", "provider"]))]
         role: FleetRole,
         /// Name of the member, from `roadstead fleet members`
         name: Slug,
@@ -42,7 +42,7 @@ pub enum FleetMemberCommand {
     #[command(after_help = examples(&["roadstead fleet choose-disk cell cell-2 5f0c9a71d3e2"]))]
     ChooseDisk {
         /// Role of the member
-        #[arg(value_parser = role_parser(&["cell", "gateway", "provider"]))]
+        #[arg(value_parser = role_parser(&["cell", "gateway", "edge", "provider"]))]
         role: FleetRole,
         /// Name of the member, from `roadstead fleet members`
         name: Slug,
@@ -72,7 +72,7 @@ pub enum EnrollmentTokenCommand {
     ]))]
     Create {
         /// Role of the machine
-        #[arg(long, value_parser = role_parser(&["cell", "gateway", "provider"]))]
+        #[arg(long, value_parser = role_parser(&["cell", "gateway", "edge", "provider"]))]
         role: FleetRole,
         /// Failure domain of the machine, such as its availability zone. Required for a cell
         #[arg(long, required_if_eq("role", "cell"))]

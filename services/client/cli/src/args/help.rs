@@ -30,7 +30,7 @@ const SECTIONS: &[(&str, &[Section])] = &[
                 &["login", "logout", "whoami", "context", "account", "version", "completion"],
             ),
             ("For the fleet's operator", &["fleet", "cell"]),
-            ("Servers and nodes", &["up", "image", "node", "manager", "gateway", "provider"]),
+            ("Servers and nodes", &["up", "image", "node", "manager", "gateway", "edge", "provider"]),
         ],
     ),
     (

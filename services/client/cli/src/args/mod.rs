@@ -61,7 +61,8 @@ pub use monitoring::MonitoringCommand;
 pub use pools::{MachineArgs, NodePoolCommand, PoolConfigArgs};
 pub use recovery::{ConfirmArgs, FleetExportArgs, FleetRecoveryCommand, MoveBackupsArgs, RecoverArgs};
 pub use roles::{
-    DEFAULT_OPERATOR_EMAIL, EnrollArgs, GatewayCommand, InitArgs, ManagerCommand, ProviderCommand, RunArgs,
+    DEFAULT_OPERATOR_EMAIL, EdgeCommand, EnrollArgs, GatewayCommand, InitArgs, ManagerCommand,
+    ProviderCommand, RunArgs,
 };
 pub use settings::{ClusterSettingsCommand, SettingsPatchArgs};
 pub use store::{InspectArgs, StorageCommand};

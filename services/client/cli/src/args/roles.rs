@@ -1,4 +1,4 @@
-//! Command-line definitions for setting up and running a manager, cell, gateway or cloud provider.
+//! Command-line definitions for setting up and running a manager, cell, gateway, edge or cloud provider.
 
 use std::path::PathBuf;
 
@@ -29,6 +29,22 @@ pub enum GatewayCommand {
     Join(EnrollArgs),
     /// Run a gateway that has joined, in the foreground
     #[command(after_help = examples(&["roadstead gateway run --config /etc/roadstead/gateway.yaml"]))]
+    Run(RunArgs),
+}
+
+#[derive(Debug, Subcommand)]
+pub enum EdgeCommand {
+    /// Enroll this machine as an edge
+    ///
+    /// `roadstead fleet token create --role edge` prints this command with all values filled in. The wildcard
+    /// certificate must be in /etc/roadstead/links, as fullchain.pem and privkey.pem, unless the configuration file
+    /// names other files.
+    #[command(after_help = examples(&[
+        "roadstead edge join --manager fleet.internal:8444 --token TOKEN --ca-hash sha256:HEX --advertise edge-1.example.com --install",
+    ]))]
+    Join(EnrollArgs),
+    /// Run an edge that has joined, in the foreground
+    #[command(after_help = examples(&["roadstead edge run --config /etc/roadstead/edge.yaml"]))]
     Run(RunArgs),
 }
 
@@ -92,7 +108,8 @@ pub struct EnrollArgs {
     /// Directory for the member's certificate and data. Default: /var/lib/roadstead-ROLE
     #[arg(long, value_name = "DIR")]
     pub data: Option<PathBuf>,
-    /// IP address or DNS name at which the fleet reaches this machine. Default: its address toward the manager
+    /// IP address or DNS name at which the fleet reaches this machine, or at which nodes reach an edge. Default: the
+    /// machine's address toward the manager
     #[arg(long, value_name = "HOST")]
     pub advertise: Option<String>,
     /// Join as this machine's dedicated cell with this number, from 1 to 99. Default: the first number that has no

@@ -17,7 +17,7 @@ use crate::output::{
     TableColumns, print_document, print_line, print_list, print_stderr, print_stop_preview, sanitize,
 };
 
-/// The zone of a gateway or cloud provider whose token names none.
+/// The zone of a gateway, edge or cloud provider whose token names none.
 const DEFAULT_ZONE: &str = "default";
 
 /// Interval between checks of a rotation's progress.
@@ -146,7 +146,7 @@ async fn review_removal(
 ) -> Result<bool> {
     let mut online = client.fleet_members().await?;
     online.retain(|member| member.role == role && member.online);
-    let is_serving = matches!(role, FleetRole::Gateway | FleetRole::Provider)
+    let is_serving = matches!(role, FleetRole::Gateway | FleetRole::Edge | FleetRole::Provider)
         && online.iter().any(|member| member.name == *name);
     if is_serving {
         print_stderr(&format!(

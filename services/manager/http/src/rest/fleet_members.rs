@@ -100,6 +100,9 @@ pub(super) async fn create_token(
         let reason = "a manager needs no token: it joins with the database URL and the fleet key";
         return Err(ApiError::Contradiction { field: "/role", reason });
     }
+    // The previous release could not read the token's row.
+    members::check_role_is_available(&state, request.role)
+        .map_err(|reason| ApiError::Conflict(reason.to_owned()))?;
     if request.dedicated && request.role != FleetRole::Cell {
         return Err(ApiError::Contradiction { field: "/dedicated", reason: "only a cell can be dedicated" });
     }

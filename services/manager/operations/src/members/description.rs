@@ -110,8 +110,10 @@ impl ValidDescription {
             return Err("a provider must advertise an address; set `rpc.advertise`".to_owned());
         }
 
+        // Only nodes connect to an edge's address, so it need not resolve in the managers' network.
+        let api_to_resolve = self.api_address.as_ref().filter(|_| subject.role != FleetRole::Edge);
         let (rpc_address, api_address) =
-            tokio::try_join!(resolve(self.rpc_address.as_ref()), resolve(self.api_address.as_ref()))?;
+            tokio::try_join!(resolve(self.rpc_address.as_ref()), resolve(api_to_resolve))?;
 
         let cell_addresses = rpc_address.zip(api_address).filter(|_| subject.role == FleetRole::Cell);
         let cell = cell_addresses.map(|(rpc_address, api_address)| CellRegistration {
@@ -129,7 +131,7 @@ impl ValidDescription {
         let text = |address: &Option<HostPort>| address.as_ref().map(ToString::to_string).unwrap_or_default();
         // A gateway has no gRPC service. Managers connect to its clients' port instead, to probe clusters.
         let (address, resolved_address) = match subject.role {
-            FleetRole::Gateway => (&self.api_address, api_address),
+            FleetRole::Gateway | FleetRole::Edge => (&self.api_address, api_address),
             _ => (&self.rpc_address, rpc_address),
         };
         let member = FleetMember {

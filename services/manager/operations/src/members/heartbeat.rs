@@ -241,7 +241,7 @@ pub(super) async fn put_member(
     }
     let previous = state.db.fleet_member(row.member.id).await?;
     state.db.put_fleet_member(row).await?;
-    let is_in_settings = row.member.role != FleetRole::Gateway;
+    let is_in_settings = !matches!(row.member.role, FleetRole::Gateway | FleetRole::Edge);
     let has_moved = previous.is_none_or(|previous| {
         previous.member.address != row.member.address
             || previous.resolved_address != row.resolved_address

@@ -74,6 +74,7 @@ pub(crate) async fn join(state: &OperationsState, request: JoinRequest) -> Resul
     description.build.check_format(state.settings().format).map_err(Status::failed_precondition)?;
     manager_recovery::ownership::check_follower(state, request.owner.as_ref())
         .map_err(Status::failed_precondition)?;
+    super::check_role_is_available(state, role).map_err(Status::failed_precondition)?;
     if role == FleetRole::Provider && state.settings().is_drill {
         return Err(Status::failed_precondition(
             "this fleet is a drill, which must not touch cloud resources",
@@ -165,7 +166,7 @@ pub(crate) fn renew(
     Ok(certificate)
 }
 
-/// Returns the cell, gateway or cloud provider that a client certificate belongs to.
+/// Returns the cell, gateway, edge or cloud provider that a client certificate belongs to.
 pub(super) fn enrolled_subject(peer: &Peer) -> Result<MemberSubject, Status> {
     MemberSubject::from_peer(peer).filter(|subject| subject.role != FleetRole::Manager).ok_or_else(|| {
         Status::permission_denied("the client certificate does not belong to an enrolled member")

@@ -18,6 +18,7 @@ use base_ids::{CellId, FleetMemberId};
 use base_net::limiter::KeyedLimiter;
 use fleet_model::enrollment::{CreateEnrollmentToken, EnrollmentToken, EnrollmentTokenInfo};
 use fleet_model::fleet::{FleetMember, FleetRole};
+use fleet_model::gates::Gate;
 use futures::future::BoxFuture;
 use manager_core::problem::ApiError;
 use manager_core::time::saturating_add;
@@ -75,6 +76,14 @@ impl Default for MemberTracker {
 
 pub(crate) fn is_online(member: &FleetMember, now: Timestamp) -> bool {
     now < saturating_add(member.last_seen_at, OFFLINE_AFTER)
+}
+
+/// Checks that the fleet may have a member with this role. The error is a message for the operator.
+pub fn check_role_is_available(state: &OperationsState, role: FleetRole) -> Result<(), &'static str> {
+    if role == FleetRole::Edge && !state.settings().allows(Gate::Links) {
+        return Err("an edge cannot join during an upgrade; run `roadstead fleet finalize` first");
+    }
+    Ok(())
 }
 
 /// Returns all members, ordered by role and name.

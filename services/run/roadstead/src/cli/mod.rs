@@ -14,7 +14,7 @@ use std::path::PathBuf;
 
 use clap::{CommandFactory, Parser, Subcommand};
 use client_cli::args::{
-    ClientArgs, ClientCommand, GatewayCommand, ManagerCommand, ProviderCommand, examples, help,
+    ClientArgs, ClientCommand, EdgeCommand, GatewayCommand, ManagerCommand, ProviderCommand, examples, help,
 };
 use host_node::NodeCommand;
 use host_setup::pod::PodCommand;
@@ -42,6 +42,9 @@ pub enum CliCommand {
     /// Run a gateway, which routes clients to their clusters
     #[command(subcommand)]
     Gateway(GatewayCommand),
+    /// Run an edge, which serves the links of clusters
+    #[command(subcommand)]
+    Edge(EdgeCommand),
     /// Run a cloud provider, which creates machines
     #[command(subcommand)]
     Provider(ProviderCommand),
