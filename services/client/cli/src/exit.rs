@@ -173,7 +173,8 @@ mod tests {
             assert_eq!(code(&error), expected, "{status}");
         }
 
-        let unconfirmed = fleet_model::confirmation::UnconfirmedChange::new("revocation", Vec::new());
+        let unconfirmed =
+            fleet_model::confirmation::UnconfirmedChange::new("revocation", Vec::new(), Vec::new());
         assert_eq!(code(&ClientError::Unconfirmed(unconfirmed).into()), 7);
         assert_eq!(code(&anyhow::anyhow!("no file")), FAILED);
         let refusal =

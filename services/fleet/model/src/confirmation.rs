@@ -1,4 +1,4 @@
-//! Describes a change of access that some replicas have not confirmed.
+//! Describes a change of access that some replicas or edges have not confirmed.
 
 use base_ids::Slug;
 use serde::{Deserialize, Serialize};
@@ -7,14 +7,14 @@ use utoipa::ToSchema;
 /// The number of replicas that a response names. A lost cell can hold thousands.
 const MAX_NAMED_REPLICAS: usize = 20;
 
-/// The response to a change that is in force, but that some replicas have not confirmed. It also has the fields of the
-/// operation's usual response.
+/// The response to a change that is in force, but that some replicas or edges have not confirmed. It also has the
+/// fields of the operation's usual response.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct UnconfirmedResponse {
     pub unconfirmed: UnconfirmedChange,
 }
 
-/// A change that the manager keeps sending to some replicas.
+/// A change that the manager keeps sending to some replicas or edges.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct UnconfirmedChange {
     /// A summary for people.
@@ -23,6 +23,9 @@ pub struct UnconfirmedChange {
     pub replica_count: u64,
     /// The first 20 of these replicas.
     pub replicas: Vec<UnconfirmedReplica>,
+    /// The IDs of the edges that may still allow the earlier access to links.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub edges: Vec<String>,
 }
 
 /// A replica that may still allow the earlier access.
@@ -39,22 +42,35 @@ pub struct UnconfirmedReplica {
 }
 
 impl UnconfirmedChange {
-    /// Summarizes `replicas`. `subject` is a noun, such as "revocation".
-    pub fn new(subject: &str, mut replicas: Vec<UnconfirmedReplica>) -> UnconfirmedChange {
+    /// Summarizes `replicas` and `edges`. `subject` is a noun, such as "revocation".
+    pub fn new(
+        subject: &str,
+        mut replicas: Vec<UnconfirmedReplica>,
+        edges: Vec<String>,
+    ) -> UnconfirmedChange {
         let count = replicas.len();
         replicas.truncate(MAX_NAMED_REPLICAS);
 
-        let mut names = replicas.iter().map(UnconfirmedReplica::describe).collect::<Vec<_>>().join(", ");
+        let edge_names = edges.iter().map(|edge| format!("edge {edge}"));
+        let names: Vec<String> =
+            edge_names.chain(replicas.iter().map(UnconfirmedReplica::describe)).collect();
+        let mut names = names.join(", ");
         if count > replicas.len() {
             names += &format!(", and {} more", count - replicas.len());
         }
 
-        let counted = if count == 1 { "1 replica has".to_owned() } else { format!("{count} replicas have") };
+        let counts =
+            [(count, "replica"), (edges.len(), "edge")].into_iter().filter(|(number, _)| *number > 0);
+        let counts: Vec<String> = counts
+            .map(|(number, noun)| format!("{number} {noun}{}", if number == 1 { "" } else { "s" }))
+            .collect();
+        let counted = counts.join(" and ") + if count + edges.len() == 1 { " has" } else { " have" };
+        let hint = if count > 0 { "; a cluster's status shows ChangesConfirmed when it is done" } else { "" };
         let message = format!(
             "the {subject} is in force, but {counted} not confirmed it and may still allow the earlier access: \
-             {names}. The manager keeps retrying; a cluster's status shows ChangesConfirmed when it is done"
+             {names}. The manager keeps retrying{hint}"
         );
-        UnconfirmedChange { message, replica_count: count as u64, replicas }
+        UnconfirmedChange { message, replica_count: count as u64, replicas, edges }
     }
 }
 
@@ -83,9 +99,19 @@ mod tests {
                 zone: zone.to_owned(),
                 cell: "cell-1".to_owned(),
             };
-            let change = UnconfirmedChange::new("revocation", (0..count).map(replica).collect());
+            let change = UnconfirmedChange::new("revocation", (0..count).map(replica).collect(), Vec::new());
             assert_eq!((change.replica_count, change.replicas.len()), (count, named));
             assert!(change.message.contains(counted) && change.message.contains(last), "{}", change.message);
         }
+    }
+
+    #[test]
+    fn names_edges_without_replicas() {
+        let change = UnconfirmedChange::new("change", Vec::new(), vec!["e1".to_owned()]);
+        assert_eq!(
+            change.message,
+            "the change is in force, but 1 edge has not confirmed it and may still allow the earlier access: edge e1. \
+             The manager keeps retrying"
+        );
     }
 }

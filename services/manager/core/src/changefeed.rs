@@ -2,6 +2,7 @@
 //!
 //! Not here: reading the feed and applying its changes (`feed_reader` in `manager-lifecycle`).
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use base_ids::UserId;
@@ -34,6 +35,26 @@ struct AccessChanges(broadcast::Sender<AccessChange>);
 impl Default for AccessChanges {
     fn default() -> AccessChanges {
         AccessChanges(broadcast::Sender::new(ACCESS_QUEUE_CAPACITY))
+    }
+}
+
+/// Number of batches that a subscriber may fall behind. A busy feed has that many in several seconds.
+const BATCH_QUEUE_CAPACITY: usize = 1024;
+
+/// A step of this manager through the change feed.
+#[derive(Debug, Clone)]
+pub enum FeedBatch {
+    Changes(Arc<[ChangeRow]>),
+    /// Changes may have been missed.
+    Interrupted,
+}
+
+#[derive(Debug)]
+struct FeedBatches(broadcast::Sender<FeedBatch>);
+
+impl Default for FeedBatches {
+    fn default() -> FeedBatches {
+        FeedBatches(broadcast::Sender::new(BATCH_QUEUE_CAPACITY))
     }
 }
 
@@ -72,6 +93,7 @@ pub struct ChangeFeed {
     progress: parking_lot::Mutex<Option<(i64, Instant)>>,
     topics: [watch::Sender<u64>; Topic::ALL.len()],
     access: AccessChanges,
+    batches: FeedBatches,
 }
 
 impl ChangeFeed {
@@ -89,6 +111,16 @@ impl ChangeFeed {
     pub fn notify_access(&self, change: AccessChange) {
         // Sending fails only if no stream is open.
         let _ = self.access.0.send(change);
+    }
+
+    /// Returns all future changes, in their order.
+    pub fn subscribe_to_batches(&self) -> broadcast::Receiver<FeedBatch> {
+        self.batches.0.subscribe()
+    }
+
+    pub fn notify_batch(&self, batch: FeedBatch) {
+        // Sending fails only if nobody has subscribed.
+        let _ = self.batches.0.send(batch);
     }
 
     /// Returns the revision of the last applied change.

@@ -22,6 +22,7 @@ use base_opaque::{Opaque, deref_to_fields};
 use manager_billing::BillingState;
 use manager_core::CoreState;
 use manager_downloads::ClientStore;
+use manager_edges::EdgesState;
 use manager_identity::IdentityState;
 use manager_lifecycle::LifecycleState;
 use manager_operations::OperationsState;
@@ -74,6 +75,7 @@ impl Deref for HttpFields {
 pub struct ApiState {
     pub identity: Arc<IdentityState>,
     pub billing: Arc<BillingState>,
+    pub edges: Arc<EdgesState>,
     pub operations: Arc<OperationsState>,
     pub http: Arc<HttpState>,
 }
@@ -99,6 +101,12 @@ impl FromRef<ApiState> for Arc<LifecycleState> {
 impl FromRef<ApiState> for Arc<BillingState> {
     fn from_ref(state: &ApiState) -> Arc<BillingState> {
         state.billing.clone()
+    }
+}
+
+impl FromRef<ApiState> for Arc<EdgesState> {
+    fn from_ref(state: &ApiState) -> Arc<EdgesState> {
+        state.edges.clone()
     }
 }
 

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use manager_core::changefeed::{ACCESS_TOPIC_PREFIX, AccessChange, Topic};
+use manager_core::changefeed::{ACCESS_TOPIC_PREFIX, AccessChange, FeedBatch, Topic};
 use manager_db::{ChangeRow, DbError};
 
 use crate::{LifecycleState, observe, routing};
@@ -122,6 +122,7 @@ async fn apply_batch(
     for topic in Topic::ALL.into_iter().filter(|topic| changes.iter().any(|change| topic.matches(change))) {
         state.feed.notify(topic);
     }
+    state.feed.notify_batch(FeedBatch::Changes(changes.into()));
 
     *cursor = Some(last.clone());
     state.feed.record_progress(cursor.as_ref());
@@ -138,6 +139,7 @@ async fn reload(state: &LifecycleState, cursor: &mut Option<ChangeRow>) -> Resul
     state.queue.resume(state.db.unfinished_clusters().await?);
     state.changes.wake_all_streams();
     state.feed.notify_access(AccessChange::Unknown);
+    state.feed.notify_batch(FeedBatch::Interrupted);
     Topic::ALL.into_iter().for_each(|topic| state.feed.notify(topic));
     *cursor = newest;
     state.feed.record_progress(cursor.as_ref());

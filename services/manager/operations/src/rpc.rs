@@ -21,6 +21,7 @@ use fleet_rpc::{
 };
 use manager_lifecycle::routing::RoutingService;
 use tokio::net::TcpListener;
+use tonic::service::Routes;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Server;
 use tonic::{Request, Response, Status};
@@ -40,8 +41,8 @@ const MAX_STREAMS_PER_CONNECTION: u32 = 16;
 /// HTTP/2 keep-alive interval and timeout. They close the streams of a member whose machine went down.
 const KEEP_ALIVE: Duration = Duration::from_secs(20);
 
-/// Serves on `listener` until the manager's tasks stop.
-pub fn serve(state: &Arc<OperationsState>, listener: TcpListener) {
+/// Serves on `listener` until the manager's tasks stop. `other_services` must check their callers themselves.
+pub fn serve(state: &Arc<OperationsState>, listener: TcpListener, other_services: Routes) {
     let enrollment = EnrollmentServer::new(EnrollmentService(state.clone()));
     let backup_keys = BackupKeysServer::new(BackupKeyService::new(state.lifecycle.clone()));
     let relay = BackupRelay::new(state.lifecycle.clone());
@@ -54,6 +55,7 @@ pub fn serve(state: &Arc<OperationsState>, listener: TcpListener) {
         .max_concurrent_streams(MAX_STREAMS_PER_CONNECTION)
         .http2_keepalive_interval(Some(KEEP_ALIVE))
         .http2_keepalive_timeout(Some(KEEP_ALIVE))
+        .add_routes(other_services)
         .add_service(enrollment.max_decoding_message_size(MAX_REQUEST_BYTES))
         .add_service(backup_keys.max_decoding_message_size(MAX_REQUEST_BYTES))
         .add_service(InterceptedService::new(backup_objects, dedicated_only))

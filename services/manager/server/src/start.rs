@@ -9,6 +9,7 @@ use manager_billing::BillingState;
 use manager_core::clock::TimeKeeper;
 use manager_core::{CoreState, leases};
 use manager_db::ManagerDb;
+use manager_edges::EdgesState;
 use manager_http::{ApiState, HttpState, rest};
 use manager_identity::IdentityState;
 use manager_lifecycle::{LifecycleState, cell_resync, feed_reader};
@@ -61,6 +62,7 @@ async fn start_manager(
     let api = ApiState {
         identity: IdentityState::new(core.clone())?,
         billing: BillingState::new(lifecycle.clone()),
+        edges: EdgesState::new(lifecycle.clone()),
         operations: operations.clone(),
         http: HttpState::new(lifecycle.clone()),
     };
@@ -73,13 +75,14 @@ async fn start_manager(
     let rpc_listener = base_net::listener::bind(core.config.rpc_listen).map_err(listen_error)?;
     let rpc_address = rpc_listener.local_addr().map_err(listen_error)?;
     members::this_manager::start(&operations, rpc_address).await?;
-    rpc::serve(&operations, rpc_listener);
+    rpc::serve(&operations, rpc_listener, manager_edges::rpc::routes(&api.edges));
     manager_shares::start_watchdog(&tasks).map_err(ManagerError::Watchdog)?;
     let rest_address = rest::serve(api.clone()).await?;
     core.mail.set_bound_address(rest_address);
 
     manager_lifecycle::spawn_loops(&lifecycle);
     manager_billing::spawn_loops(&api.billing);
+    manager_edges::spawn_loops(&api.edges);
     manager_recovery::spawn_loops(&lifecycle);
     manager_operations::spawn_loops(&operations);
     tasks.spawn(ownership::watch::run(operations.ownership.clone(), claim));

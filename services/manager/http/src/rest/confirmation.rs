@@ -1,14 +1,15 @@
-//! The middleware of the routes that can take access to clusters away. It reports success only when every replica has
-//! confirmed the change, and otherwise responds with 202 and names the replicas.
+//! The middleware of the routes that can take access to clusters or links away. It reports success only when every
+//! replica and every edge has confirmed the change, and otherwise responds with 202 and names those that have not.
 //!
 //! It runs outside the audit log, the idempotency keys and the lock of `If-Match`. They see the change itself, and a
 //! replayed response is checked again.
 //!
 //! A manual hibernation waits too, because it suspends a cluster. Deleting a join token does not: a majority has
-//! committed that write, and a replica without it cannot commit a node's request either. Neither does the suspension of
-//! an organization, which is a matter of billing.
+//! committed that write, and a replica without it cannot commit a node's request either. The suspension of an
+//! organization and the revocation of a node wait only for the edges.
 //!
-//! Not here: the waiting (`confirmation` in `manager-lifecycle`), and the choice of routes (`routes`).
+//! Not here: the waiting (`confirmation` in `manager-lifecycle` and in `manager-edges`), and the choice of routes
+//! (`routes`).
 
 use std::sync::Arc;
 
@@ -21,17 +22,19 @@ use axum::response::{IntoResponse, Response};
 use fleet_model::confirmation::{UnconfirmedChange, UnconfirmedReplica};
 use manager_core::problem::ApiError;
 use manager_db::{ConfirmationScope, PendingReplicaRow};
+use manager_edges::EdgesState;
 use manager_identity::auth::Caller;
-use manager_lifecycle::{LifecycleState, confirmation};
+use manager_lifecycle::confirmation;
 use serde_json::{Map, Value, json};
 
 use super::ApiResult;
 use super::access::{ClusterContext, OrganizationContext};
+use super::routes::RouteSpec;
 
 /// Waits for the cluster or the organization in the path, or else for the whole fleet. A handler can choose another
 /// [`ConfirmationScope`] with an extension of its response.
-pub(super) async fn wait_for_replicas(
-    State(state): State<Arc<LifecycleState>>,
+pub(super) async fn wait(
+    State((state, route)): State<(Arc<EdgesState>, &'static RouteSpec)>,
     request: Request,
     next: Next,
 ) -> ApiResult<Response> {
@@ -48,8 +51,15 @@ pub(super) async fn wait_for_replicas(
         // A tenant must not learn of other organizations' clusters.
         None => return Err(ApiError::Internal("a revocation has no organization".into())),
     };
-    let pending = confirmation::confirm(&state, scope).await?;
-    if pending.is_empty() {
+    let replicas = async {
+        if route.revokes_access {
+            confirmation::confirm(&state.lifecycle, scope).await
+        } else {
+            Ok(Vec::new())
+        }
+    };
+    let (pending, edges) = tokio::try_join!(replicas, manager_edges::confirm(&state, scope))?;
+    if pending.is_empty() && edges.is_empty() {
         return Ok(response);
     }
 
@@ -60,8 +70,9 @@ pub(super) async fn wait_for_replicas(
         // Tenants know the IDs of their clusters' cells. A name is usually that of the operator's machine.
         cell: if is_operator { row.cell.to_string() } else { row.cell_id.to_string() },
     };
-    let subject = if matches!(scope, ConfirmationScope::Cluster(_)) { "change" } else { "revocation" };
-    let change = UnconfirmedChange::new(subject, pending.into_iter().map(to_replica).collect());
+    let is_revocation = route.revokes_access && !matches!(scope, ConfirmationScope::Cluster(_));
+    let subject = if is_revocation { "revocation" } else { "change" };
+    let change = UnconfirmedChange::new(subject, pending.into_iter().map(to_replica).collect(), edges);
     mark_unconfirmed(response, &change).await
 }
 

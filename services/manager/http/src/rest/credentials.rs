@@ -403,7 +403,13 @@ pub(super) async fn revoke_node(
     require_ready(&ctx.cluster)?;
     let query = RevokeNodeQuery { node, allow_missing: request.allow_missing };
     let is_revoked = cell_calls::query(&state, &ctx.cluster, &query).await?;
-    if is_revoked { Ok(StatusCode::NO_CONTENT) } else { Err(ApiError::NotFound("node")) }
+    if !is_revoked {
+        return Err(ApiError::NotFound("node"));
+    }
+
+    // The middleware then waits until the edges have closed the node's tunnels.
+    manager_edges::node_trust::refresh(&state, &ctx.cluster).await?;
+    Ok(StatusCode::NO_CONTENT)
 }
 
 /// Fails unless the cluster is ready.

@@ -1,7 +1,7 @@
 //! The REST API's listener and middleware.
 //!
 //! A request passes through `charge_response`, `request_id::assign`, `observe`, `evict_unauthenticated`,
-//! `shares::start_job`, `refusals::record`, `buffer_body`, `access::authorize`, `confirmation::wait_for_replicas`, `audit::record`,
+//! `shares::start_job`, `refusals::record`, `buffer_body`, `access::authorize`, `confirmation::wait`, `audit::record`,
 //! `idempotency::once`, `access::admit_operator`, `conditional::check` and then its handler.
 //! Start reading at `routes`, the table of all routes and their required permissions. `extract` and
 //! `body` contain the extractors, and [`manager_core::problem`] the error responses.
@@ -292,8 +292,9 @@ pub fn router(state: ApiState) -> Router {
         let handler = if is_stored { handler.route_layer(idempotency_layer) } else { handler };
 
         let handler = handler.route_layer(middleware::from_fn_with_state(state.clone(), audit::record));
-        let handler = if route.revokes_access {
-            let confirmation = middleware::from_fn_with_state(state.clone(), confirmation::wait_for_replicas);
+        let handler = if route.revokes_links {
+            let confirmation =
+                middleware::from_fn_with_state((state.edges.clone(), route), confirmation::wait);
             handler.route_layer(confirmation)
         } else {
             handler

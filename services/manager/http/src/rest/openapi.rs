@@ -297,7 +297,7 @@ fn add_common_parts(operation: &mut Operation, route: &RouteSpec, method: &Metho
         operation.parameters.get_or_insert_default().push(RefOr::T(idempotency_key()));
     }
 
-    if route.revokes_access {
+    if route.revokes_links {
         operation.responses.responses.insert("202".to_owned(), unconfirmed_response().into());
     }
 
@@ -371,8 +371,8 @@ fn unconfirmed_response() -> Response {
     let schema = Ref::from_schema_name(UnconfirmedResponse::name());
     ResponseBuilder::new()
         .description(
-            "The change is in force, but some replicas have not confirmed it and may still allow the earlier access. \
-             The manager keeps retrying. Do not repeat the request.",
+            "The change is in force, but some replicas or edges have not confirmed it and may still allow the earlier \
+             access. The manager keeps retrying. Do not repeat the request.",
         )
         .content("application/json", ContentBuilder::new().schema(Some(schema)).build())
         .build()

@@ -102,6 +102,8 @@ pub struct RouteSpec {
     pub is_open_to_support: bool,
     /// True if the route can take access to clusters away, and so waits for their replicas (`confirmation`).
     pub revokes_access: bool,
+    /// True if the route can take access to links away, and so waits for the edges. `revokes_access` implies it.
+    pub revokes_links: bool,
     pub handler: MethodRouter<ApiState>,
 }
 
@@ -137,6 +139,7 @@ pub(super) struct OperationSpec {
     operator_rule: OperatorRule,
     is_open_to_support: bool,
     revokes_access: bool,
+    revokes_links: bool,
     /// The handler's path as `operations` spells it, such as `session::create`.
     pub(super) handler_path: &'static [&'static str],
     /// Builds the handler's schemas, OpenAPI path and router.
@@ -146,7 +149,12 @@ pub(super) struct OperationSpec {
 impl OperationSpec {
     /// Sets [`RouteSpec::revokes_access`].
     fn revoking(self) -> OperationSpec {
-        OperationSpec { revokes_access: true, ..self }
+        OperationSpec { revokes_access: true, ..self.revoking_links() }
+    }
+
+    /// Sets [`RouteSpec::revokes_links`].
+    fn revoking_links(self) -> OperationSpec {
+        OperationSpec { revokes_links: true, ..self }
     }
 
     /// Sets [`RouteSpec::operator_rule`].
@@ -180,6 +188,7 @@ macro_rules! operation {
             operator_rule: OperatorRule::Grant,
             is_open_to_support: false,
             revokes_access: false,
+            revokes_links: false,
             handler_path: &[$(stringify!($segment)),+],
             build: || utoipa_axum::routes!($($segment)::+),
         }
@@ -244,7 +253,7 @@ pub(super) fn operations() -> Vec<OperationSpec> {
         operation!(ClusterAdmin, credentials::list).for_operators(NoGrant),
         operation!(ClusterData, credentials::create),
         operation!(ClusterAdmin, credentials::delete).for_operators(NoGrant),
-        operation!(ClusterAdmin, credentials::revoke_node),
+        operation!(ClusterAdmin, credentials::revoke_node).revoking_links(),
         operation!(ClusterApi(Viewer), super::credentials::token).for_support(),
         operation!(Cluster(Viewer), usage::get).for_support(),
         operation!(Cluster(Viewer), store::get).for_support(),
@@ -336,7 +345,7 @@ pub(super) fn operations() -> Vec<OperationSpec> {
         operation!(Operator, super::billing::export_charges).for_support(),
         operation!(Member, super::billing::get_organization_prices).for_support(),
         operation!(Member, super::billing::get_subscription).for_support(),
-        operation!(Organization(Role::Operator), super::billing::update_subscription),
+        operation!(Organization(Role::Operator), super::billing::update_subscription).revoking_links(),
         operation!(Member, super::billing::quotas).for_support(),
         operation!(Member, super::billing::estimate).for_support(),
         operation!(Organization(Role::Billing), super::billing::get_statement).for_support(),
@@ -467,6 +476,7 @@ fn unlisted_routes() -> Vec<RouteSpec> {
         path: path.to_owned(),
         access,
         revokes_access: false,
+        revokes_links: false,
         handler,
     };
     vec![
@@ -536,6 +546,7 @@ fn to_routes(operation: OperationSpec) -> Vec<RouteSpec> {
                 path: path.clone(),
                 access,
                 revokes_access: operation.revokes_access,
+                revokes_links: operation.revokes_links,
                 handler: handler.clone(),
             });
         }
@@ -562,6 +573,7 @@ fn proxy_route(cluster_path: &str, access: RequiredAccess) -> RouteSpec {
         operator_rule: None,
         is_open_to_support: false,
         revokes_access: false,
+        revokes_links: false,
         handler: on(all_methods, proxy::forward),
     }
 }
