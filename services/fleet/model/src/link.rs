@@ -1,8 +1,9 @@
 //! Types for links: HTTPS addresses at which the fleet's edges serve a cluster's Services.
 //!
-//! Not here: rights, sessions and host names (`manager-links`), and the form in which cells get links
+//! Not here: rights and sessions (`manager-links`), and the form in which cells get links
 //! (`link_directives`).
 
+mod label;
 mod origin;
 mod target;
 
@@ -11,6 +12,7 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+pub use self::label::{cluster_part, host_label};
 pub use self::origin::{LinkOrigin, ParseLinkOriginError};
 pub use self::target::{LinkTarget, ParseLinkTargetError};
 use crate::labels::present;
@@ -18,9 +20,6 @@ use crate::{EmailAddress, FieldProblem, HostPort};
 
 /// The request header in which a script sends its token. Applications need `Authorization` themselves.
 pub const TOKEN_HEADER: &str = "roadstead-link-token";
-
-/// Separates the link's name from the cluster's part in the first label of a host name.
-pub const LABEL_SEPARATOR: &str = "--";
 
 /// Leaves half of a DNS label to the cluster's part.
 pub const MAX_NAME_BYTES: usize = 30;
@@ -252,9 +251,8 @@ impl CreateLink {
         let mut problems: Vec<FieldProblem> =
             self.target.validate().into_iter().map(|problem| problem.nested_under("/target")).collect();
 
-        // A label must split into its link and its cluster in only one way.
         let name = self.name.as_str();
-        if name.len() > MAX_NAME_BYTES || name.contains(LABEL_SEPARATOR) {
+        if name.len() > MAX_NAME_BYTES || name.contains(label::SEPARATOR) {
             let detail =
                 format!("must have at most {MAX_NAME_BYTES} characters, and no two hyphens in a row");
             problems.push(FieldProblem::new("/name", detail));

@@ -26,7 +26,7 @@ struct PrincipalSubject {
 
 impl Document for PrincipalSubject {
     const KIND: &'static str = "principal subject";
-    /// Only the names that have a token or an entry are kept, and those have limits of their own.
+    /// Only the names that have a token, an entry or a shared link are kept, and those have limits of their own.
     const MAX_PER_OWNER: i64 = i64::MAX;
 }
 
@@ -161,6 +161,7 @@ impl ManagerDb {
                 r#"DELETE FROM documents WHERE kind = $1 AND owner = $2
                  AND title NOT IN
                      (SELECT lower(principal) FROM api_tokens WHERE organization_id = $2 AND principal IS NOT NULL)
+                 AND title NOT IN (SELECT principal FROM link_shares WHERE organization_id = $2)
                  AND NOT EXISTS (SELECT 1 FROM clusters c WHERE c.organization_id = $2 AND lower(c.directives) <>
                      replace(lower(c.directives), replace(replace(documents.title, '\', '\\'), '"', '\"'), ''))"#,
             );
@@ -196,14 +197,20 @@ pub(crate) async fn end_member_entries(
     end_entries(tx, organization, &principals, ended).await
 }
 
-/// Deletes entries of `principals` in all clusters of the organization, including those that can be recovered. The
-/// caller holds the organization's lock.
+/// Deletes entries of `principals` in all clusters of the organization, including those that can be recovered. Those who
+/// leave also lose their access to links. The caller holds the organization's lock.
 pub(crate) async fn end_entries(
     tx: &mut DbTransaction,
     organization: OrgId,
     principals: &[String],
     ended: EndedEntries,
 ) -> Result<(), DbError> {
+    if ended == EndedEntries::All {
+        for principal in principals {
+            super::links::end_link_access(tx, organization, principal).await?;
+        }
+    }
+
     let end_access = |directives: &mut ClusterDirectives| {
         principals.iter().filter(|principal| directives.end_access(principal, ended)).count() > 0
     };

@@ -178,8 +178,8 @@ impl ManagerDb {
         Ok(self.one::<IdRow>(sql("SELECT id FROM clusters LIMIT 1")).await?.is_some())
     }
 
-    /// Inserts a cluster together with its creation operation, and a fork also with its copies and node pools. Its
-    /// cells must be in `shard`.
+    /// Inserts a cluster together with its creation operation, and a fork also with its copies, node pools and links.
+    /// Its cells must be in `shard`.
     pub fn insert_cluster<'a>(
         &'a self,
         organization: OrgId,
@@ -226,6 +226,7 @@ impl ManagerDb {
             .await?;
             if let Some(origin) = origin {
                 insert_origin(&mut tx, operation, origin).await?;
+                super::links::copy_links(&mut tx, origin.source, cluster, origin.with_link_guests).await?;
             }
             self.check_quotas(&mut tx, guard).await?;
 
@@ -574,6 +575,7 @@ impl ManagerDb {
         }
 
         tx.run(sql("DELETE FROM node_pools WHERE cluster_id = $1").bind(id)).await?;
+        super::links::purge_links(&mut tx, id).await?;
         tx.run(
             sql("INSERT INTO receipts (cluster_id, organization_id, document, deleted_ms)
                  VALUES ($1, $2, $3, $4) ON CONFLICT (cluster_id) DO NOTHING")

@@ -25,6 +25,8 @@ pub struct ForkOrigin {
     pub pools: Vec<NodePool>,
     /// True if the fork may have an operation `cluster.fork`. It gets one only with copies or pools.
     pub allows_fork_operation: bool,
+    /// True if the fork's links are inserted with their shares. [`ManagerDb::fork_origin`] leaves this false.
+    pub with_link_guests: bool,
 }
 
 /// The unfinished copies of one fork.
@@ -75,6 +77,7 @@ impl FromDbRow for ForkOrigin {
             copies: Vec::new(),
             pools: Vec::new(),
             allows_fork_operation: false,
+            with_link_guests: false,
         })
     }
 }

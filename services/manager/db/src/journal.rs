@@ -38,6 +38,7 @@ const JOURNALED_TABLES: &[(&str, &[&str])] = &[
     ("api_tokens", ALL_CHANGES),
     ("cells", ALL_CHANGES),
     ("clusters", ALL_CHANGES),
+    ("disabled_links", ALL_CHANGES),
     ("documents", ALL_CHANGES),
     ("enrollment_tokens", ALL_CHANGES),
     ("fleet_authority", ALL_CHANGES),
@@ -46,6 +47,9 @@ const JOURNALED_TABLES: &[(&str, &[&str])] = &[
     ("fleet_settings", ALL_CHANGES),
     ("invitations", ALL_CHANGES),
     ("kubeconfigs", &["INSERT", "UPDATE"]),
+    ("link_hosts", &["INSERT"]),
+    ("link_shares", ALL_CHANGES),
+    ("links", ALL_CHANGES),
     ("manager_keys", ALL_CHANGES),
     ("members", ALL_CHANGES),
     // All other updates of an organization only take its lock.
@@ -340,6 +344,7 @@ pub(crate) async fn note_restore(
 ) -> Result<(), DbError> {
     record_restore(tx, first_lost_change, now).await?;
     tx.run(sql("DELETE FROM sessions")).await?;
+    tx.run(sql("DELETE FROM link_sessions")).await?;
     // Email links work once, and may have been used since the dump.
     tx.run(sql("DELETE FROM email_links")).await?;
     mark_kubeconfigs_unknown(tx, None, now).await
@@ -446,6 +451,7 @@ async fn apply(
         );
         tx.run(finish.bind(key).bind(now)).await?;
         tx.run(sql("DELETE FROM node_pools WHERE cluster_id = $1").bind(key)).await?;
+        super::links::purge_links(tx, key.parse().map_err(|error| undecodable(name, error))?).await?;
         tx.run(sql("DELETE FROM clusters WHERE id = $1").bind(key)).await?;
     }
 
@@ -485,6 +491,7 @@ mod tests {
             "journal_outbox",
             "journal_state",
             "leases",
+            "link_sessions",
             "load_balancer_grants",
             "manager_claims",
             "manager_fleet_keys",

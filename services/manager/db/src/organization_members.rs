@@ -144,9 +144,13 @@ impl ManagerDb {
         lock_creating_token(&mut tx, invitation.created_by_token).await?;
 
         if let Some(inviter) = invitation.created_by {
-            let may_invite = sql("SELECT COUNT(*) AS n FROM users u WHERE u.id = $2 AND (u.is_operator = 1 OR EXISTS
-                 (SELECT 1 FROM members m WHERE m.organization_id = $1 AND m.user_id = $2 AND m.role = 'admin'))");
-            let may_invite: Option<CountRow> = tx.one(may_invite.bind(organization).bind(inviter)).await?;
+            // A developer invites guests by sharing a link with them.
+            let may_invite =
+                sql("SELECT COUNT(*) AS n FROM users u WHERE u.id = $2 AND (u.is_operator = 1 OR EXISTS
+                 (SELECT 1 FROM members m WHERE m.organization_id = $1 AND m.user_id = $2
+                      AND (m.role = 'admin' OR (m.role = 'developer' AND $3 = 'guest'))))");
+            let may_invite: Option<CountRow> =
+                tx.one(may_invite.bind(organization).bind(inviter).bind(role.as_str())).await?;
             if may_invite.is_none_or(|count| count.0 == 0) {
                 return Ok(InviteOutcome::InviterRemoved);
             }
@@ -187,6 +191,8 @@ impl ManagerDb {
                 }
                 // Only a member creates clusters, so such an entry is from an earlier membership.
                 end_member_entries(&mut tx, organization, user.id, EndedEntries::Creator).await?;
+                // Links are shared only with members, so the same holds for shares.
+                super::links::end_link_access(&mut tx, organization, email.as_str()).await?;
             }
         }
 
@@ -239,6 +245,19 @@ impl ManagerDb {
             .bind(id),
         )
         .await
+    }
+
+    /// Returns true if the user has an invitation to the organization that they can still accept.
+    pub async fn has_invitation(
+        &self,
+        organization: OrgId,
+        user: UserId,
+        now: Timestamp,
+    ) -> Result<bool, DbError> {
+        let count = sql("SELECT COUNT(*) AS n FROM invitations
+             WHERE organization_id = $1 AND user_id = $2 AND expires_ms > $3");
+        let count: Option<CountRow> = self.one(count.bind(organization).bind(user).bind(now)).await?;
+        Ok(count.is_some_and(|count| count.0 > 0))
     }
 
     /// Returns the address of the user who has sent an invitation to an organization or to a staff role, or else the

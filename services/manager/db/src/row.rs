@@ -9,7 +9,10 @@ use std::fmt::Display;
 use std::net::SocketAddr;
 
 use base_clock::Timestamp;
-use base_ids::{CellId, ClusterId, FleetId, FleetMemberId, NodePoolId, OperationId, OrgId, Slug, UserId};
+use base_ids::{
+    CellId, ClusterId, FleetId, FleetMemberId, LinkId, LinkSessionId, NodePoolId, OperationId, OrgId, Slug,
+    UserId,
+};
 use fleet_model::fleet::FleetRole;
 use fleet_model::isolation::Isolation;
 use fleet_model::replication::CellState;
@@ -141,7 +144,7 @@ macro_rules! converted {
 converted!(u8, u32, u64 => |number: i64| Self::try_from(number));
 converted!(Timestamp => |number: i64| Timestamp::from_millisecond(number));
 converted!(CellId, ClusterId, FleetId, FleetMemberId, NodePoolId, OperationId, OrgId, UserId => |text: String| text.parse::<Self>());
-converted!(EmailAddress, Isolation, ShardName, Slug, SocketAddr => |text: String| text.parse::<Self>());
+converted!(EmailAddress, Isolation, LinkId, LinkSessionId, ShardName, Slug, SocketAddr => |text: String| text.parse::<Self>());
 converted!(CellState, ClusterState, FleetRole, OperationState, Role => |text: String| Self::parse(&text).ok_or(&text));
 // The result of `string_agg(cell_id, ' ')`, which is NULL if there are no rows.
 converted!(Vec<CellId> => |text: Option<String>| {

@@ -206,7 +206,7 @@ pub(crate) async fn keep_emergency_admin(
     leaving: UserId,
 ) -> Result<(), DbError> {
     let policy = read_policy(tx, organization).await?;
-    if policy == SecurityPolicy::default() {
+    if policy.required_sign_in.is_none() && !policy.require_grant_approval {
         return Ok(());
     }
 

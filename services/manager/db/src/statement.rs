@@ -10,7 +10,9 @@
 use std::borrow::Cow;
 
 use base_clock::Timestamp;
-use base_ids::{CellId, ClusterId, FleetId, NodePoolId, OperationId, OrgId, Slug, UserId};
+use base_ids::{
+    CellId, ClusterId, FleetId, LinkId, LinkSessionId, NodePoolId, OperationId, OrgId, Slug, UserId,
+};
 use base_telemetry::TraceSpan;
 use futures::future::BoxFuture;
 use futures::{TryFutureExt, TryStreamExt};
@@ -147,7 +149,7 @@ macro_rules! texts {
         }
     )*};
 }
-texts!(FleetId, OrgId, ClusterId, CellId, OperationId, UserId, NodePoolId);
+texts!(FleetId, OrgId, ClusterId, CellId, OperationId, UserId, NodePoolId, LinkId, LinkSessionId);
 
 macro_rules! optional {
     ($($inner:ty => $kind:ident),*) => {$(

@@ -193,6 +193,8 @@ impl ManagerDb {
             self.run(sql("DELETE FROM idempotency WHERE created_ms <= $1").bind(responses_before)).await?;
         deleted += self.run(sql("DELETE FROM email_links WHERE expires_ms <= $1").bind(now)).await?;
         deleted += self.delete_expired_kubeconfigs(now).await?;
+        deleted += self.run(sql("DELETE FROM link_sessions WHERE expires_ms <= $1").bind(now)).await?;
+        deleted += self.delete_lapsed_shares().await?;
         deleted += self.delete_expired_sign_ups(now).await?;
         let tokens_before = now - EXPIRED_TOKEN_RETENTION;
         deleted += self.run(sql("DELETE FROM api_tokens WHERE expires_ms <= $1").bind(tokens_before)).await?;

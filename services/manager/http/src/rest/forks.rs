@@ -181,6 +181,7 @@ async fn choose_origin(
         copies,
         pools,
         allows_fork_operation,
+        with_link_guests: request.with_link_guests,
     })
 }
 
