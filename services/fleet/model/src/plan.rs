@@ -56,7 +56,7 @@ pub struct UpdateBillingPlan {
     pub prices: Option<PriceList>,
 }
 
-/// The limits of one organization. Null means no limit.
+/// The limits of one organization. Null means no limit, except for `allow_public_links`.
 ///
 /// Each cluster reserves an equal share of the memory, storage and backup limits: the limit divided by `clusters`.
 /// Without a limit on clusters, the share is the cells' default, or the whole limit if that is less. A change that raises
@@ -128,6 +128,12 @@ pub struct PlanLimits {
     #[serde(deserialize_with = "crate::whole_number")]
     #[schema(maximum = 1_000_000_000)]
     pub service_accounts: Option<u32>,
+    /// Links of all clusters, including those of forks.
+    #[serde(deserialize_with = "crate::whole_number")]
+    #[schema(maximum = 1_000_000_000)]
+    pub max_links: Option<u32>,
+    /// Allows links that anyone can open without signing in. Null forbids them, as false does.
+    pub allow_public_links: Option<bool>,
 }
 
 /// An organization's plan, and whether it is suspended.
@@ -168,7 +174,7 @@ impl BillingPlan {
     /// without a stored one. The operator can change the limits of `sign-up`, but cannot remove any.
     pub fn effective(name: &str, stored: Option<BillingPlan>) -> Option<BillingPlan> {
         let (limits, shard) = match name {
-            UNLIMITED_PLAN => (PlanLimits::default(), None),
+            UNLIMITED_PLAN => (PlanLimits::unlimited(), None),
             SIGN_UP_PLAN => {
                 let (limits, shard) = stored.map(|plan| (plan.limits, plan.shard)).unwrap_or_default();
                 (limits.or_sign_up_limits(), shard)
@@ -228,9 +234,23 @@ pub struct OrganizationUsage {
     pub members: u64,
     pub api_tokens: u64,
     pub service_accounts: u64,
+    /// The links of clusters that are not deleted.
+    pub links: u64,
+    /// Those of them that an admin has made public.
+    pub public_links: u64,
 }
 
 impl PlanLimits {
+    /// Returns the limits of the built-in plan `unlimited`.
+    pub fn unlimited() -> PlanLimits {
+        PlanLimits { allow_public_links: Some(true), ..PlanLimits::default() }
+    }
+
+    /// A plan must say so, because a public link publishes a tenant's pages under the operator's domain.
+    pub fn allows_public_links(&self) -> bool {
+        self.allow_public_links == Some(true)
+    }
+
     /// Gives each unset limit its built-in value: enough to try the service, and too little to harm the fleet.
     fn or_sign_up_limits(self) -> PlanLimits {
         PlanLimits {
@@ -250,6 +270,8 @@ impl PlanLimits {
             members: self.members.or(Some(10)),
             api_tokens: self.api_tokens.or(Some(50)),
             service_accounts: self.service_accounts.or(Some(10)),
+            max_links: self.max_links.or(Some(10)),
+            allow_public_links: self.allow_public_links,
         }
     }
 
@@ -347,6 +369,7 @@ impl PlanLimits {
             ("members", self.members, Some(usage.members)),
             ("api_tokens", self.api_tokens, Some(usage.api_tokens)),
             ("service_accounts", self.service_accounts, Some(usage.service_accounts)),
+            ("max_links", self.max_links, Some(usage.links)),
         ];
         quotas.map(|(name, limit, used)| OrganizationQuota { name: name.to_owned(), limit, used }).into()
     }
@@ -421,10 +444,29 @@ mod tests {
             let limits = BillingPlan::effective(SIGN_UP_PLAN, stored).unwrap().limits;
             assert_eq!(limits.clusters, Some(clusters));
 
-            let fields = serde_json::to_value(limits).unwrap();
-            let fields = fields.as_object().unwrap();
+            let mut fields = serde_json::to_value(limits).unwrap();
+            let fields = fields.as_object_mut().unwrap();
+            fields.remove("allow_public_links").unwrap();
             assert!(fields.values().all(serde_json::Value::is_number), "{fields:?}");
             assert_eq!(limits.quotas(OrganizationUsage::default()).len(), fields.len());
+        }
+    }
+
+    #[test]
+    fn only_a_plan_that_says_so_allows_public_links() {
+        for (name, stored_limits, expected) in [
+            (UNLIMITED_PLAN, None, true),
+            (SIGN_UP_PLAN, None, false),
+            (SIGN_UP_PLAN, Some(json!({"clusters": 5})), false),
+            (SIGN_UP_PLAN, Some(json!({"allow_public_links": true})), true),
+            ("team", Some(json!({"clusters": 5})), false),
+            ("team", Some(json!({"allow_public_links": false})), false),
+            ("team", Some(json!({"allow_public_links": true})), true),
+        ] {
+            let stored = stored_limits.as_ref().map(|limits| json!({"name": name, "limits": limits}));
+            let stored = stored.map(|plan| serde_json::from_value(plan).unwrap());
+            let limits = BillingPlan::effective(name, stored).unwrap().limits;
+            assert_eq!(limits.allows_public_links(), expected, "{name}: {stored_limits:?}");
         }
     }
 
@@ -434,6 +476,7 @@ mod tests {
         let cpus = |cpu_millis| OrganizationUsage { cpu_millis, ..OrganizationUsage::default() };
         let one_deleted = |live| OrganizationUsage { deleted_clusters: 1, ..clusters(live) };
         let retained = |live| OrganizationUsage { retained_bytes: 1, ..clusters(live) };
+        let links = |links| OrganizationUsage { links, ..OrganizationUsage::default() };
         let unknown = OrganizationUsage { machines_of_unknown_size: 1, ..OrganizationUsage::default() };
 
         for (limits, before, after, expected) in [
@@ -465,6 +508,8 @@ mod tests {
             (json!({"clusters": 2, "volume_gib": 10}), retained(1), retained(2), "delete a retained"),
             (json!({"vcpus": 2}), cpus(2000), cpus(2500), "vcpus: limit 2, used 2, requested 1"),
             (json!({"vcpus": 2}), cpus(0), unknown, "is unknown"),
+            (json!({"max_links": 2}), links(1), links(2), "allowed"),
+            (json!({"max_links": 2}), links(1), links(3), "max_links: limit 2, used 1, requested 2"),
         ] {
             let limits: PlanLimits = serde_json::from_value(limits).unwrap();
             let actual = limits.check(before, after).err().unwrap_or_else(|| "allowed".to_owned());

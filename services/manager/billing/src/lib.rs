@@ -1,13 +1,14 @@
 //! Plans, subscriptions, metering and statements.
 //!
-//! [`subscriptions`] gives organizations the [`plans`]; start reading there. `meter` records usage, [`statement`] adds
-//! it up at the plans' [`prices`], [`focus`] exports all statements, and `rate` limits requests.
+//! [`subscriptions`] gives organizations the [`plans`]; start reading there. `meter` and [`link_usage`] record usage,
+//! [`statement`] adds it up at the plans' [`prices`], [`focus`] exports all statements, and `rate` limits requests.
 //! `docs/internals/managed-service.md` gives the reasons.
 //!
 //! Not here: the check of a quota, which is part of the transaction that adds a resource (`manager-db`).
 
 pub mod focus;
 mod forecast;
+pub mod link_usage;
 mod meter;
 pub mod plans;
 pub mod prices;

@@ -8,13 +8,13 @@
 
 pub mod lowering;
 
-use base_ids::Slug;
+use base_ids::{OrgId, Slug};
 use fleet_model::billing::PriceList;
 use fleet_model::merge_patch;
 use fleet_model::plan::{BillingPlan, PlanLimits, SIGN_UP_PLAN, UNLIMITED_PLAN, UpdateBillingPlan};
 use futures::future::BoxFuture;
-use manager_core::documents;
 use manager_core::problem::{ApiError, FieldErrors, concurrent_modification};
+use manager_core::{CoreState, documents};
 use manager_db::{DbError, DocumentOwner};
 use serde_json::Value;
 
@@ -65,6 +65,11 @@ pub fn get_current<'a>(
         }
         Ok(plan)
     })
+}
+
+/// Returns the limits that apply to an organization.
+pub async fn limits_of(state: &CoreState, organization: OrgId) -> Result<PlanLimits, DbError> {
+    state.db.plan_limits(&state.db.subscription(organization).await?).await
 }
 
 /// The prices of the plan `unlimited` are the default ones, which have a path of their own.

@@ -79,7 +79,7 @@ pub async fn admit_request(
     let rates = &state.request_rates;
     let now = state.clock.monotonic();
     if rates.needs_limit(organization, now) {
-        let limits = state.db.plan_limits(&state.db.subscription(organization).await?).await?;
+        let limits = crate::plans::limits_of(state, organization).await?;
         rates.set_limits(organization, &limits, now);
     }
     rates.take(organization, kind == RequestKind::Change, now)?;

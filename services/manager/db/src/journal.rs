@@ -492,6 +492,8 @@ mod tests {
             "journal_state",
             "leases",
             "link_sessions",
+            "link_traffic",
+            "link_traffic_counters",
             "load_balancer_grants",
             "manager_claims",
             "manager_fleet_keys",

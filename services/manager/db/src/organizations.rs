@@ -98,6 +98,7 @@ impl ManagerDb {
         for statement in [
             "DELETE FROM api_tokens WHERE organization_id = $1",
             "DELETE FROM invitations WHERE organization_id = $1",
+            "DELETE FROM link_traffic WHERE organization_id = $1",
             "DELETE FROM members WHERE organization_id = $1",
         ] {
             tx.run(sql(statement).bind(id)).await?;

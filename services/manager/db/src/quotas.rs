@@ -151,8 +151,13 @@ fn select_grant(cluster: ClusterId) -> SqlStatement {
 
 /// A plan can be deleted at the moment when it is assigned. Its organization may then add nothing.
 fn limits_of(plan: Option<BillingPlan>) -> PlanLimits {
-    let nothing =
-        PlanLimits { clusters: Some(0), machines: Some(0), load_balancers: Some(0), ..PlanLimits::default() };
+    let nothing = PlanLimits {
+        clusters: Some(0),
+        machines: Some(0),
+        load_balancers: Some(0),
+        max_links: Some(0),
+        ..PlanLimits::default()
+    };
     plan.map_or(nothing, |plan| plan.limits)
 }
 
@@ -205,7 +210,7 @@ impl ManagerDb {
     pub async fn plan_limits(&self, subscription: &Subscription) -> Result<PlanLimits, DbError> {
         // Most assignments need no query.
         if subscription.plan.as_str() == fleet_model::plan::UNLIMITED_PLAN {
-            return Ok(PlanLimits::default());
+            return Ok(PlanLimits::unlimited());
         }
         Ok(limits_of(self.plan(subscription.plan.as_str()).await?))
     }
