@@ -22,6 +22,7 @@ mod fleet;
 mod fleet_members;
 mod identity;
 mod lifecycle;
+mod links;
 mod maintenance;
 mod recovery;
 mod replication;

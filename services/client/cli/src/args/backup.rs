@@ -54,7 +54,8 @@ pub enum BackupCommand {
     /// Create a cluster from another cluster's backup
     ///
     /// The fork gets new keys, and none of the source's nodes and tokens. It has the source's Secrets, so it cannot act
-    /// on the outside world unless an option allows that.
+    /// on the outside world unless an option allows that. It gets the source's links, with URLs of its own and always
+    /// private.
     #[command(after_help = examples(&[
         "roadstead cluster fork prod --name staging",
         "roadstead cluster fork shop --name pr-123 --with-volumes --nodes 1 --ttl 8h",
@@ -76,6 +77,9 @@ pub struct ForkArgs {
     /// Give the fork its own copy of each cloud volume, from a new snapshot, or with --at from the latest earlier one
     #[arg(long)]
     pub with_volumes: bool,
+    /// Share the fork's links with the same people as the source's
+    #[arg(long)]
+    pub with_link_guests: bool,
     /// Create the node pools that the fork's pods need, like the source's, with at least this many machines in all
     #[arg(long, value_name = "COUNT")]
     pub nodes: Option<u32>,

@@ -47,6 +47,9 @@ pub enum FleetCommand {
     /// Place, limit and rebuild a tenant's cluster
     #[command(subcommand)]
     Cluster(super::FleetClusterCommand),
+    /// Find a tenant's link, and turn it off or on
+    #[command(subcommand)]
+    Link(super::links::FleetLinkCommand),
     /// Get access to a tenant's clusters for a limited time
     #[command(subcommand)]
     Grant(super::FleetGrantCommand),

@@ -23,7 +23,10 @@ const SECTIONS: &[(&str, &[Section])] = &[
     (
         "roadstead",
         &[
-            ("Clusters", &["cluster", "nodepool", "addon", "access", "history", "audit", "operation"]),
+            (
+                "Clusters",
+                &["cluster", "nodepool", "link", "addon", "access", "history", "audit", "operation"],
+            ),
             ("Organization", &["member", "billing", "token", "service-account", "org"]),
             (
                 "You and this program",
@@ -65,7 +68,10 @@ const SECTIONS: &[(&str, &[Section])] = &[
         "roadstead fleet",
         &[
             ("Health", &["status", "incidents", "audit", "support-bundle"]),
-            ("Tenants", &["search", "org", "clusters", "cluster", "grant", "sign-up", "recover-account"]),
+            (
+                "Tenants",
+                &["search", "org", "clusters", "cluster", "link", "grant", "sign-up", "recover-account"],
+            ),
             (
                 "What tenants are offered",
                 &["plan", "prices", "charges", "branding", "sso", "addon", "cloud-provider", "cloud-orphans"],

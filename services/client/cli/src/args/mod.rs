@@ -25,6 +25,7 @@ mod fleet_tenants;
 pub mod help;
 pub mod history;
 pub mod key_rotation;
+pub mod links;
 mod monitoring;
 mod pools;
 mod recovery;
@@ -178,6 +179,8 @@ pub enum ClientCommand {
     /// Add, resize, autoscale and replace a cluster's machines
     #[command(name = "nodepool")]
     NodePool(ClientArgs<NodePoolCommand>),
+    /// Give an application an HTTPS address, and share it
+    Link(ClientArgs<links::LinkCommand>),
     /// Install add-ons, such as an ingress controller
     Addon(ClientArgs<addons::AddonCommand>),
     /// Give people access to a cluster or to its namespaces

@@ -109,6 +109,7 @@ pub enum SecurityPolicyCommand {
     #[command(after_help = examples(&[
         "roadstead org security update --require-sign-in second-factor",
         "roadstead org security update --require-grant-approval true",
+        "roadstead org security update --forbid-public-links true",
     ]))]
     Update(SecurityPolicyArgs),
 }
@@ -143,6 +144,9 @@ pub struct SecurityPolicyArgs {
     /// Let an operator's grant take effect only when an admin has approved it. This ends the present grants
     #[arg(long, value_name = "BOOL")]
     pub require_grant_approval: Option<bool>,
+    /// Require a sign-in for every link, including those that are public now
+    #[arg(long, value_name = "BOOL")]
+    pub forbid_public_links: Option<bool>,
     #[command(flatten)]
     pub org_args: OrgArgs,
     #[command(flatten)]

@@ -7,6 +7,7 @@ use fleet_model::backup::{
     CreateFork, Fork, RequestedPoint, RestoreChoices, RestoreCluster, RestorePreview, RestoreResult,
     RestoreTarget, RestoreWindow, Undelete, VerifiedBackup,
 };
+use fleet_model::link::LinkSummary;
 use fleet_model::{Problem, ProblemType};
 
 use super::confirm::counted;
@@ -130,6 +131,7 @@ async fn fork(fleet: &FleetSession, args: ForkArgs) -> Result<()> {
         run_jobs: args.preview_args.consent.run_jobs,
         share_volumes: args.sharing.share_volumes,
         allow_inconsistent_volumes: args.preview_args.allow_inconsistent_volumes,
+        with_link_guests: args.with_link_guests,
     };
 
     if args.preview_args.confirm.dry_run {
@@ -147,11 +149,9 @@ async fn fork(fleet: &FleetSession, args: ForkArgs) -> Result<()> {
     let subject = format!("cluster {} from {}", fork.cluster.name, fork.point);
     let operations = unfinished_operations(client, &org, &fork, args.nodes.is_some()).await?;
     if let Some(id) = operations.last().filter(|_| !args.wait.wait) {
-        return print_result(
-            output,
-            &fork,
-            &format!("Creating {subject}.\n{}", wait::follow_hint(&org, *id)),
-        );
+        let links = describe_links(&fork.cluster.links);
+        let sentence = format!("Creating {subject}.{links}\n{}", wait::follow_hint(&org, *id));
+        return print_result(output, &fork, &sentence);
     }
 
     for id in &operations {
@@ -168,7 +168,17 @@ async fn fork(fleet: &FleetSession, args: ForkArgs) -> Result<()> {
     if args.nodes.unwrap_or_default() == 0 {
         sentence += " It has no nodes yet.";
     }
+    sentence += &describe_links(&fork.cluster.links);
     print_result(output, &fork, &sentence)
+}
+
+/// Returns the lines that list a fork's links, each after a line break.
+fn describe_links(links: &[LinkSummary]) -> String {
+    let mut text = if links.is_empty() { String::new() } else { "\nLinks:".to_owned() };
+    for link in links {
+        text += &format!("\n  {}: {}", link.name, link.url);
+    }
+    text
 }
 
 /// Refuses a name as the fork would. Its preview does not get the name.

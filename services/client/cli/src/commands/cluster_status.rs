@@ -60,6 +60,7 @@ fn fields(cluster: &Cluster, status: &ClusterStatus) -> Vec<(&'static str, Strin
     let progressing =
         status.conditions.iter().find(|item| item.kind == "Progressing" && item.status == "True");
     let labels: Vec<String> = cluster.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
+    let links: Vec<&str> = cluster.links.iter().map(|link| link.url.as_str()).collect();
 
     let fields = [
         ("Name", Some(cluster.name.to_string())),
@@ -75,6 +76,7 @@ fn fields(cluster: &Cluster, status: &ClusterStatus) -> Vec<(&'static str, Strin
         ("Endpoint", status.endpoint.clone()),
         // A shared endpoint refuses a client that does not send this name.
         ("TLS name", status.tls_server_name.clone()),
+        ("Links", (!links.is_empty()).then(|| links.join(" "))),
         ("Protection", cluster.deletion_protection.then(|| "deletion is refused".to_owned())),
         ("Confinement", describe_confinement(cluster.spec.settings.confinement)),
         ("Labels", (!labels.is_empty()).then(|| labels.join(", "))),

@@ -29,6 +29,7 @@ pub(super) async fn run(
         }
         FleetCommand::Org(verb) => super::fleet_tenants::org(&connect(connection)?.client, verb).await,
         FleetCommand::Cluster(verb) => super::fleet_tenants::cluster(&connect(connection)?, verb).await,
+        FleetCommand::Link(verb) => super::fleet_links::run(&connect(connection)?.client, verb).await,
         FleetCommand::Grant(verb) => super::access::create_grant(&connect(connection)?, verb).await,
         FleetCommand::Plan(verb) => super::billing::plan(&connect(connection)?.client, verb).await,
         FleetCommand::Prices(verb) => super::billing::prices(&connect(connection)?.client, verb).await,

@@ -24,6 +24,7 @@ mod deletion;
 mod federated_login;
 mod fleet;
 mod fleet_key;
+mod fleet_links;
 mod fleet_members;
 mod fleet_tenants;
 mod history;
@@ -31,6 +32,7 @@ mod incidents;
 mod input;
 mod key_rotation;
 mod kubeconfig;
+mod links;
 pub(crate) mod login;
 mod machines;
 mod monitoring;
@@ -101,6 +103,7 @@ pub fn run(command: ClientCommand, program: Program) -> LocalBoxFuture<'static, 
             ClientCommand::Account(args) => accounts::account(&args.connection, args.verb).await,
             ClientCommand::Cluster(args) => clusters::cluster(&args.connection, args.verb).await,
             ClientCommand::NodePool(args) => pools::node_pool(&args.connection, args.verb).await,
+            ClientCommand::Link(args) => links::run(&connect(&args.connection)?, args.verb).await,
             ClientCommand::Addon(args) => addons::run(&connect(&args.connection)?, args.verb).await,
             ClientCommand::Access(args) => access::entries(&connect(&args.connection)?, args.verb).await,
             ClientCommand::History(args) => history::run(&connect(&args.connection)?, args.verb).await,

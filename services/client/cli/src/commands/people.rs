@@ -147,9 +147,15 @@ fn describe_remaining(removal: &MemberRemoval) -> Vec<String> {
 /// The command with which a new user accepts an invitation.
 pub(super) const ACCEPT_INVITATION: &str = "roadstead login URL --invitation-file FILE --name NAME";
 
-/// Says where an invitation is, so that the inviter can pass it on if the fleet does not.
 fn describe_invitation(member: &fleet_model::Member) -> String {
-    let delivery = match (&member.invitation, &member.invitation_folder) {
+    let delivery = describe_delivery(member.invitation.as_deref(), member.invitation_folder.as_deref());
+    let role = member.role.as_str();
+    format!("Invited {} as {role}. The invitation works once, for a week.\n{delivery}", member.user.email)
+}
+
+/// Says where an invitation is, so that the inviter can pass it on if the fleet does not.
+pub(super) fn describe_delivery(code: Option<&str>, folder: Option<&str>) -> String {
+    match (code, folder) {
         (Some(code), _) => format!("Send this code to them, for `{ACCEPT_INVITATION}`:\n{code}"),
         (None, Some(folder)) => {
             format!(
@@ -157,9 +163,7 @@ fn describe_invitation(member: &fleet_model::Member) -> String {
             )
         }
         (None, None) => "The invitation was sent by email.".to_owned(),
-    };
-    let role = member.role.as_str();
-    format!("Invited {} as {role}. The invitation works once, for a week.\n{delivery}", member.user.email)
+    }
 }
 
 async fn find_member_id(client: &ManagerClient, org: &Slug, email: &EmailAddress) -> Result<UserId> {

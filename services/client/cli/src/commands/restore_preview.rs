@@ -114,6 +114,7 @@ fn show(change: Change, preview: PreviewResult, is_confirmed: bool) -> Result<Op
     preview.warnings.iter().for_each(|warning| print_stderr(&describe_warning(warning)));
     describe_volumes(&preview).iter().for_each(|text| print_stderr(text));
     describe_pools(&preview).iter().for_each(|text| print_stderr(text));
+    describe_links(&preview).iter().for_each(|text| print_stderr(text));
     describe_blocked(&preview, MAX_SHOWN_WORKLOADS).iter().for_each(|line| print_stderr(line));
     Ok(Some(preview))
 }
@@ -147,6 +148,7 @@ fn describe(change: Change, preview: &RestorePreview) -> String {
         .chain(warnings)
         .chain(describe_volumes(preview))
         .chain(describe_pools(preview))
+        .chain(describe_links(preview))
         .chain(describe_blocked(preview, usize::MAX))
         .chain(hint)
         .collect::<Vec<_>>()
@@ -294,6 +296,23 @@ fn describe_pools(preview: &RestorePreview) -> Option<String> {
         }
         if !pool.zones.is_empty() {
             line += &format!(" in {}", pool.zones.join(", "));
+        }
+        lines.push(sanitize(&line));
+    }
+    Some(lines.join("\n"))
+}
+
+/// Lists the links of a fork. Returns `None` if it gets none.
+fn describe_links(preview: &RestorePreview) -> Option<String> {
+    if preview.links.is_empty() {
+        return None;
+    }
+
+    let mut lines = vec!["New private links:".to_owned()];
+    for link in &preview.links {
+        let mut line = format!("  {}: to {}", link.name, link.target);
+        if !link.guests.is_empty() {
+            line += &format!("; --with-link-guests shares it with {}", link.guests.join(", "));
         }
         lines.push(sanitize(&line));
     }
@@ -454,6 +473,21 @@ mod tests {
 
         let expected = "New node pools:\n  main: 2 machines of type large in a, b\n  db: 1 machine";
         assert_eq!(describe_pools(&preview).as_deref(), Some(expected));
+    }
+
+    #[test]
+    fn a_preview_lists_the_links_of_a_fork_with_their_guests() {
+        let target = json!({"namespace": "web", "service": "api", "port": "80"});
+        let links = json!([
+            {"name": "api", "target": target, "guests": []},
+            {"name": "web", "target": target, "guests": ["ann@example.com"]},
+        ]);
+        let preview =
+            RestorePreview { links: serde_json::from_value(links).unwrap(), ..preview(0, json!([])) };
+
+        let expected = "New private links:\n  api: to web/api:80\n  \
+             web: to web/api:80; --with-link-guests shares it with ann@example.com";
+        assert!(describe(Change::Fork, &preview).ends_with(expected));
     }
 
     #[test]

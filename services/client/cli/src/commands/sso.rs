@@ -80,6 +80,9 @@ pub(super) async fn security_policy(fleet: &FleetSession, command: SecurityPolic
             if let Some(is_required) = args.require_grant_approval {
                 patch["require_grant_approval"] = is_required.into();
             }
+            if let Some(is_forbidden) = args.forbid_public_links {
+                patch["forbid_public_links"] = is_forbidden.into();
+            }
             if patch.is_null() {
                 return Err(nothing_to_change());
             }

@@ -46,9 +46,8 @@ impl Table {
 
     /// Returns the table for a terminal with `width` columns, and whether it is complete.
     ///
-    /// The `optional` columns are dropped in their order, and then the widest columns are shortened. The first column
-    /// and IDs are never shortened, because people copy them into commands. If that is not enough, each row becomes a
-    /// paragraph.
+    /// The `optional` columns are dropped in their order, and then the widest columns are shortened. The first column,
+    /// IDs and URLs are never shortened, because people copy them. If that is not enough, each row becomes a paragraph.
     pub(super) fn fit(self, width: usize, optional: &[&str]) -> (String, bool) {
         if self.fits(width) {
             return (self.format(), true);
@@ -69,7 +68,8 @@ impl Table {
         let mut widths = narrow.widths();
         while is_too_wide(&widths) {
             let can_shrink = |column: &usize| {
-                headers[*column] != "ID" && widths[*column] > MIN_COLUMN_WIDTH.max(headers[*column].len())
+                !matches!(headers[*column].as_str(), "ID" | "URL")
+                    && widths[*column] > MIN_COLUMN_WIDTH.max(headers[*column].len())
             };
             match (1..widths.len()).filter(can_shrink).max_by_key(|column| widths[*column]) {
                 Some(widest) => widths[widest] -= 1,
@@ -168,6 +168,13 @@ mod tests {
         ] {
             assert_eq!(shorten(&text, 10), expected);
         }
+    }
+
+    #[test]
+    fn a_url_is_never_shortened() {
+        let url = "https://web--shop-k3x9ab.apps.example.net";
+        let (text, _) = table(&["NAME", "URL"], &[&["web", url]]).fit(40, &[]);
+        assert!(text.contains(url), "{text}");
     }
 
     #[test]
