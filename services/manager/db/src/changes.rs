@@ -20,7 +20,7 @@ use tokio::sync::{Mutex, Notify};
 
 use super::call_limit::CallLimit;
 use super::statement::DbPool;
-use super::{CountRow, DbError, DbRow, FromDbRow, ManagerDb, from_row, sql};
+use super::{ConfirmationScope, CountRow, DbError, DbRow, FromDbRow, ManagerDb, from_row, sql};
 
 /// The channel on which PostgreSQL announces new changes.
 const NOTIFY_CHANNEL: &str = "roadstead_changes";
@@ -122,12 +122,22 @@ impl ManagerDb {
 
     /// Appends a change that no trigger records.
     pub async fn append_change(&self, topic: &str) -> Result<(), DbError> {
-        let statement = match self.is_shared() {
-            true => sql("SELECT append_change($1, NULL, NULL, NULL)"),
-            false => sql("INSERT INTO changes (revision, topic)
-                 VALUES (COALESCE((SELECT MAX(revision) FROM changes), 0) + 1, $1)"),
+        self.append_scoped_change(topic, ConfirmationScope::Fleet).await
+    }
+
+    /// Like [`ManagerDb::append_change`], for a change that names the cluster or the organization of `scope`.
+    pub async fn append_scoped_change(&self, topic: &str, scope: ConfirmationScope) -> Result<(), DbError> {
+        let (organization, cluster) = match scope {
+            ConfirmationScope::Cluster(id) => (None, Some(id)),
+            ConfirmationScope::Organization(id) => (Some(id), None),
+            ConfirmationScope::Fleet => (None, None),
         };
-        self.run(statement.bind(topic)).await.map(drop)
+        let statement = match self.is_shared() {
+            true => sql("SELECT append_change($1, $2, $3, NULL)"),
+            false => sql("INSERT INTO changes (revision, topic, organization_id, cluster_id)
+                 VALUES (COALESCE((SELECT MAX(revision) FROM changes), 0) + 1, $1, $2, $3)"),
+        };
+        self.run(statement.bind(topic).bind(organization).bind(cluster)).await.map(drop)
     }
 
     /// Returns up to `limit` changes in order, starting with `revision` itself.

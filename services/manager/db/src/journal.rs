@@ -40,6 +40,8 @@ const JOURNALED_TABLES: &[(&str, &[&str])] = &[
     ("clusters", ALL_CHANGES),
     ("disabled_links", ALL_CHANGES),
     ("documents", ALL_CHANGES),
+    // An edge's next report restores the other columns. Its address is always updated together with its key.
+    ("edges", &["INSERT", "UPDATE OF key_hash", "DELETE"]),
     ("enrollment_tokens", ALL_CHANGES),
     ("fleet_authority", ALL_CHANGES),
     // A member's next heartbeat restores the updates of its row.

@@ -25,6 +25,7 @@ mod deletion;
 mod descriptors;
 mod documents;
 pub mod dump;
+mod edges;
 mod fleet;
 mod fleet_keys;
 mod forks;
@@ -33,6 +34,7 @@ mod incidents;
 mod isolation;
 pub mod journal;
 mod leases;
+mod link_changes;
 mod link_sessions;
 mod link_traffic;
 mod linked_accounts;
@@ -102,11 +104,13 @@ pub use confirmation::{ConfirmationScope, PendingReplicaRow};
 pub use deletion::DeletionMode;
 pub use descriptors::{Adoption, ClusterDescriptor};
 pub use documents::{Document, DocumentOwner};
+pub use edges::{AssignedLinkRow, EDGE_CONFIRMATION_INTERVAL, EdgeReport, EdgeRow};
 pub use fleet_keys::{ManagerFleetKeys, RawDocument};
 pub use forks::{ForkOrigin, ForkRow, VolumeCopiesRow, volume_copy_operation};
 pub use idempotency::IdempotencyRowKey;
 pub use incidents::{IncidentRow, IncidentScope};
 pub use leases::LeaseRow;
+pub use link_changes::{LINKS_TOPIC, LinkedCluster};
 pub use link_sessions::{LinkSessionKind, LinkSessionRow};
 pub use link_traffic::{LinkTraffic, SentBytes};
 pub use linked_accounts::{account_link, is_link};
@@ -419,6 +423,7 @@ impl ManagerDb {
             schema: Default::default(),
         };
         db.install_triggers().await?;
+        db.install_link_triggers().await?;
         db.prepare_journal().await
     }
 

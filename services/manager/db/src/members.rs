@@ -8,6 +8,7 @@ use fleet_model::HostPort;
 use fleet_model::enrollment::EnrollmentTokenInfo;
 use fleet_model::fleet::{AdvertisedAddress, CellAddresses, FleetMember};
 
+use super::edges::delete_edge;
 use super::tokens::lock_creating_token;
 use super::{
     CountRow, DbError, DbRow, DbTransaction, FromDbRow, ManagerDb, SqlStatement, from_row, sql, to_json,
@@ -222,6 +223,7 @@ impl ManagerDb {
         ] {
             tx.run(sql(statement).bind(id.to_string())).await?;
         }
+        delete_edge(&mut tx, id).await?;
         tx.commit().await?;
         Ok(true)
     }

@@ -2,6 +2,7 @@
 
 use fleet_model::fleet::{BackupSettings, ClusterSettings};
 
+use super::edges::reassign_linked_clusters;
 use super::{DbError, DbRow, FromDbRow, ManagerDb, from_row, sql, to_json};
 
 /// A CA's certificate and its encrypted key.
@@ -90,7 +91,13 @@ impl ManagerDb {
     ) -> Result<bool, DbError> {
         let update =
             sql("UPDATE fleet_settings SET clusters = $1, backup = $2 WHERE clusters <> $1 OR backup <> $2");
-        Ok(self.run(update.bind(to_json(clusters)).bind(to_json(&backup))).await? > 0)
+        let mut tx = self.begin().await?;
+        let has_changed = tx.run(update.bind(to_json(clusters)).bind(to_json(&backup))).await? > 0;
+        // The links' URLs depend on the origin.
+        if has_changed {
+            reassign_linked_clusters(&mut tx).await?;
+        }
+        tx.commit().await.map(|()| has_changed)
     }
 
     /// Raises the fleet's data format. A lower one is ignored.

@@ -168,6 +168,7 @@ pub fn prepare_assignment<'a>(
         directives.issuer_url = crate::key_rotation::issuer_url(state, cluster);
         let (limits, suspension) = cluster_terms(state, row).await?;
         directives.limits = limits;
+        directives.links = Box::pin(crate::edges::cluster_links(state, cluster.id)).await?;
         directives.backup_shard = row.shard.clone();
         directives.is_new_fork =
             row.assigned_generation == 0 && state.db.fork_origin(cluster.id).await?.is_some();

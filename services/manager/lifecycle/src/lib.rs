@@ -25,6 +25,7 @@ pub mod confirmation;
 pub mod defaults;
 pub mod deletion;
 pub mod driver;
+pub mod edges;
 pub mod feed_reader;
 pub mod forks;
 pub mod freshness;
