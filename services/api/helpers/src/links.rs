@@ -8,6 +8,8 @@
 
 use std::net::SocketAddr;
 
+use api_machinery::Object;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 /// The namespace of [`TUNNELS_CONFIG_MAP`] and [`TARGETS_CONFIG_MAP`]. For NetworkPolicies, a link's connections come
@@ -26,7 +28,8 @@ pub const DATA_KEY: &str = "links.json";
 /// The ConfigMap with all URLs of the cluster, in each namespace that has a link. See [`url_variable`].
 pub const URLS_CONFIG_MAP: &str = "roadstead-links";
 
-/// The label that tells a published [`URLS_CONFIG_MAP`] from a user's ConfigMap of the same name. Its value is `true`.
+/// The label that tells a published [`URLS_CONFIG_MAP`] from a user's ConfigMap of the same name. Its value is the
+/// namespace, so that a copy in another namespace is the user's too.
 pub const URLS_LABEL: &str = "roadstead.dev/link-urls";
 
 /// For NetworkPolicies, a link's connections come from a pod that has only this label, with the value `true`.
@@ -38,6 +41,11 @@ pub const CARRIER_ANNOTATION: &str = "roadstead.dev/carries-links";
 /// Returns true for the two ConfigMaps that nodes read.
 pub fn is_node_config_map(namespace: &str, name: &str) -> bool {
     namespace == NAMESPACE && matches!(name, TUNNELS_CONFIG_MAP | TARGETS_CONFIG_MAP)
+}
+
+/// Parses the JSON in one of those two. Returns `None` if it is missing or malformed.
+pub fn read_config_map<T: DeserializeOwned>(map: &Object) -> Option<T> {
+    serde_json::from_str(map.field("data")?[DATA_KEY].as_str()?).ok()
 }
 
 /// Returns the key of a link's URL in [`URLS_CONFIG_MAP`], such as `LINK_MY_APP_URL` for the link `my-app`.
@@ -111,7 +119,7 @@ pub struct LinkPod {
 #[serde(rename_all = "snake_case")]
 pub enum TargetProblem {
     NoService,
-    /// The Service has no TCP port with that number or name.
+    /// The Service has no TCP port with that number or name, or its ready pods lack the target port.
     NoPort,
     /// The Service selects no pods: it has no selector, or the type `ExternalName`.
     NoSelector,

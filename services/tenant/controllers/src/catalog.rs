@@ -8,6 +8,7 @@
 use std::collections::HashMap;
 use std::sync::{Arc, LazyLock, OnceLock};
 
+use api_helpers::links::{TARGETS_CONFIG_MAP, TUNNELS_CONFIG_MAP, URLS_CONFIG_MAP};
 use api_machinery::{Gvk, Gvr, Object, steps};
 
 use crate::cluster::defaults::NETWORK_CONFIG_MAP;
@@ -146,6 +147,9 @@ fn is_published_config_map(object: &Object) -> bool {
             | NETWORK_CONFIG_MAP
             | AUTHENTICATION_CONFIG_MAP
             | TOKEN_TRACKING_CONFIG_MAP
+            | TARGETS_CONFIG_MAP
+            | TUNNELS_CONFIG_MAP
+            | URLS_CONFIG_MAP
     ) || is_gc_relevant(object)
 }
 /// Selects Secrets that hold a bootstrap token or a service account token.

@@ -7,6 +7,7 @@ use std::time::Duration;
 use api_machinery::{Object, Quantity, Status};
 use api_reconcile::ReconcilePlan;
 use base_clock::Timestamp;
+use futures::stream::BoxStream;
 use tenant_client::AggregatedApis;
 
 use crate::cache::InformerCache;
@@ -110,6 +111,11 @@ pub trait Controller: Send {
     /// Called after `keys_for_event`. Returns a resource whose cached objects the controller must receive again, as
     /// added objects and before its next plan.
     fn take_replay_request(&mut self) -> Option<ResourceId> {
+        None
+    }
+    /// Returns the keys to reconcile whenever an input changes that is not one of the cluster's objects. It is called
+    /// once, at the start. The host must start stopped controllers for such a change.
+    fn external_keys(&self) -> Option<BoxStream<'static, ObjectKey>> {
         None
     }
     /// Returns the actions that bring the object at `key` to its desired state. Performs no I/O.

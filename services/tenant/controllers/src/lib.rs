@@ -34,6 +34,7 @@ mod certificates;
 mod cluster;
 mod devices;
 mod endpoints;
+mod links;
 mod nodes;
 mod policies;
 mod tokens;
@@ -47,6 +48,7 @@ pub use cluster::defaults::{CLUSTER_DEFAULTS, CustomNetwork};
 pub use cluster::network::ClusterNetwork;
 pub use cluster::system::SystemObjects;
 pub use controller::{ActionResult, ChangeKind, ClockReading, Controller, ObjectChange, ObjectKey};
+pub use links::{LinkSettings, LinkSpec};
 pub use pending_work::{PendingWork, PendingWorkProbe, TimerKind};
 pub use runner::{CertificateSigner, SignError, SignProfile};
 pub use supervisor::{ControllerManager, ControllerManagerConfig, identity};
@@ -54,7 +56,7 @@ pub use tokens::secrets::TokenSigner;
 
 /// Creates all controllers of a cluster, for [`ControllerManager::run_with`].
 pub fn all_controllers(config: &ControllerManagerConfig) -> Vec<Box<dyn Controller>> {
-    vec![
+    let mut controllers: Vec<Box<dyn Controller>> = vec![
         Box::new(workloads::deployment::DeploymentController::default()),
         Box::new(workloads::replicas::ReplicaSetController::new()),
         Box::new(workloads::replicas::ReplicaSetController::for_replication_controllers()),
@@ -116,5 +118,15 @@ pub fn all_controllers(config: &ControllerManagerConfig) -> Vec<Box<dyn Controll
         Box::new(certificates::trust_bundle::TrustBundlePublisher::new(&config.root_ca_pem)),
         Box::new(bootstrap::ClusterInfoSigner::new(config.cluster_info.clone())),
         Box::new(bootstrap::TokenCleaner),
-    ]
+    ];
+
+    if let Some(settings) = config.links.clone() {
+        let has_custom_pod_network = config.custom_network.is_some_and(|custom| custom.pod_network);
+        controllers.push(Box::new(links::LinkController::new(
+            settings,
+            config.network.clone(),
+            has_custom_pod_network,
+        )));
+    }
+    controllers
 }

@@ -26,7 +26,7 @@ use tenant_client::{
     AggregatedApis, AggregatedResource, EventRecorder, ResourceWatcher, SharedApi, UserInfo, WatchEvent,
     WatchUpdate, lease,
 };
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::cache::InformerCache;
@@ -69,6 +69,8 @@ pub struct ControllerManagerConfig {
     pub api_endpoint: (std::net::Ipv4Addr, u16),
     /// The resources that the cluster serves at startup, normally [`ResourceCatalog::built_in`].
     pub catalog: ResourceCatalog,
+    /// The cluster's links. If `None`, none are published.
+    pub links: Option<watch::Receiver<Arc<crate::LinkSettings>>>,
     /// The handle through which the host queries pending work.
     pub pending_work: Arc<PendingWorkProbe>,
 }
@@ -90,6 +92,7 @@ impl ControllerManagerConfig {
             // A documentation address (RFC 5737). Each node redirects it to its own agent.
             api_endpoint: (std::net::Ipv4Addr::new(192, 0, 2, 249), 6443),
             catalog: ResourceCatalog::built_in(),
+            links: None,
             pending_work: Arc::default(),
         }
     }
@@ -335,6 +338,13 @@ impl ControllerSupervisor {
             }
         }
 
+        let mut external_keys = SelectAll::new();
+        for (slot_index, slot) in self.slots.iter().enumerate() {
+            if let Some(keys) = slot.controller.external_keys() {
+                external_keys.push(keys.map(move |key| (slot_index, key)).boxed());
+            }
+        }
+
         let mut last_yield_at = self.clock.monotonic();
         loop {
             self.drain(&mut watchers).await;
@@ -367,6 +377,7 @@ impl ControllerSupervisor {
                     self.apply_discovery(discovered).await;
                 }
                 () = wait_for(&mut self.lease_write), if self.lease_write.is_some() => self.lease_write = None,
+                Some((slot_index, key)) = external_keys.next() => self.slots[slot_index].queue.add(key),
                 Some((id, event)) = watchers.next() => self.handle_watcher_event(id, event).await,
                 () = sleep => {}
                 // This branch is last so that all earlier events are processed before the query is handled.

@@ -1,9 +1,13 @@
 //! Tests namespaces, their default objects, and endpoints against an in-memory cluster.
 
+use std::sync::Arc;
+
 use crate::support::*;
 use serde_json::{Value, json};
 use tenant_client::fake::wait_until;
 use tenant_client::{ApiClient, DeleteOptions};
+use tenant_controllers::{ControllerManagerConfig, LinkSettings, LinkSpec};
+use tokio::sync::watch;
 
 #[tokio::test(start_paused = true)]
 async fn every_namespace_gets_an_account_and_the_root_certificate() {
@@ -195,4 +199,34 @@ async fn a_headless_service_may_publish_unready_pods_and_slices_fill_up() {
     let writes = cluster.api.writes();
     let slices = writes.iter().filter(|write| write.contains("endpointslices")).count();
     assert_eq!(slices, 1, "one pod's change rewrites one slice: {writes:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn links_are_published_without_any_change_of_an_object() {
+    let link = |name: &str| LinkSpec {
+        id: name.to_owned(),
+        name: name.to_owned(),
+        url: format!("https://{name}.example.net"),
+        namespace: "d".to_owned(),
+        service: "web".to_owned(),
+        port: "80".to_owned(),
+    };
+    let settings = |names: &[&str]| {
+        Arc::new(LinkSettings {
+            links: names.iter().map(|name| link(name)).collect(),
+            ..LinkSettings::default()
+        })
+    };
+    let links = watch::Sender::new(settings(&["first"]));
+    let cluster = cluster_with(ControllerManagerConfig { links: Some(links.subscribe()), ..config() });
+    cluster.namespace("d");
+
+    let map_count =
+        || cluster.names(&CONFIG_MAPS).iter().filter(|name| name.starts_with("roadstead-link")).count();
+    wait_until("the first link is published", || map_count() == 3).await;
+    links.send_replace(settings(&["second"]));
+    let expected = json!({"LINK_SECOND_URL": "https://second.example.net"});
+    wait_until("the URLs change", || cluster.read(&CONFIG_MAPS, "roadstead-links")["data"] == expected).await;
+    links.send_replace(settings(&[]));
+    wait_until("nothing is left", || map_count() == 0).await;
 }

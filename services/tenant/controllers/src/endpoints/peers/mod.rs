@@ -77,8 +77,7 @@ impl Controller for PolicyPeerController {
         enqueue: &mut dyn FnMut(ObjectKey),
     ) {
         let mut enqueue = |name: &str| enqueue(ObjectKey::new(res::SLICES, NAMESPACE, name));
-        let has_policies = cache.count(res::NETWORK_POLICIES) > 0
-            || ADMIN_DEFINITIONS.iter().any(|name| has_admin_policy_crd(cache, name));
+        let has_policies = cache.count(res::NETWORK_POLICIES) > 0 || has_admin_policies(cache);
         if has_policies && !self.active {
             self.active = true;
             self.needs_pods = true;
@@ -211,6 +210,11 @@ impl PeerGroup {
         }
         changed.then_some(slice)
     }
+}
+
+/// Returns true if the cluster has the CRD of any kind of admin network policy.
+pub(crate) fn has_admin_policies(cache: &InformerCache) -> bool {
+    ADMIN_DEFINITIONS.iter().any(|name| has_admin_policy_crd(cache, name))
 }
 
 /// Returns true if `name` is an admin network policy CRD that exists in the cluster.
