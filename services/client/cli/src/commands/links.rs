@@ -221,9 +221,12 @@ fn describe_access(link: &Link) -> String {
         return "Anyone can open it without signing in.".to_owned();
     }
 
-    let mut people = vec![format!("people with edit in the namespace {}", link.target.namespace)];
-    people.extend(link.shared_with.iter().cloned());
-    format!("It is private. They can open it after signing in: {}.", people.join(", "))
+    let namespace = &link.target.namespace;
+    let mut text = format!("It is private, and needs a sign-in with edit in the namespace {namespace}");
+    if !link.shared_with.is_empty() {
+        text += &format!(", or as one of: {}", link.shared_with.join(", "));
+    }
+    text + "."
 }
 
 /// Says who can open the link, and where the invitations of its new guests are.
@@ -290,7 +293,7 @@ mod tests {
     fn a_link_is_shown_with_its_effective_access() {
         for (changes, column, sentence_end) in [
             (json!({}), "private", "the namespace web."),
-            (json!({"shared_with": ["bob@example.com"]}), "private", "the namespace web, bob@example.com."),
+            (json!({"shared_with": ["bob@example.com"]}), "private", "or as one of: bob@example.com."),
             (json!({"public": true}), "public", "without signing in."),
             (
                 json!({"public": true, "public_refusal": "the plan forbids it"}),
