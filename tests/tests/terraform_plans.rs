@@ -118,6 +118,7 @@ resource "roadstead_member" "stored" {
     let state = terraform.state()?;
     assert_eq!(state["data.roadstead_node_pool.example"]["taints"][0]["key"], "batch");
     assert_eq!(state["roadstead_cluster.staging"]["kubernetes_version"], "v1.35.0");
+    assert!(state["roadstead_link.web"]["url"].as_str().is_some_and(|url| url.contains("://web--shop-")));
     assert_eq!(state["roadstead_member.bob"]["secret"], Value::Null);
     assert_eq!(state["roadstead_operator.olga"]["secret"], Value::Null);
     assert!(state["roadstead_member.stored"]["secret"].is_string());
@@ -191,6 +192,18 @@ const GENERATORS: &[Generator] = &[
         import_id: "demo/c{n}/entry",
         fixed: &[CLUSTER, r#"name = "entry""#, r#"principal = "role:developer""#],
         editable: &[r#"policy = "view"|policy = "edit""#, r#"|namespaces = []|namespaces = ["ops", "web"]"#],
+    },
+    Generator {
+        type_name: "link",
+        instances: 4,
+        import_id: "demo/c{n}/web",
+        fixed: &[CLUSTER, r#"name = "web""#],
+        editable: &[
+            r#"target = { namespace = "web", service = "api", port = 80 }|target = { namespace = "web", service = "api", port = "http" }"#,
+            r#"|host_header = "shop.example.com""#,
+            "|public = false|public = true",
+            r#"|shared_with = []|shared_with = ["z{n}@example.com", "a{n}@example.com"]"#,
+        ],
     },
     Generator {
         type_name: "kubeconfig",

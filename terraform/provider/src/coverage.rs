@@ -36,6 +36,9 @@ const EXEMPT: &[(&str, &str)] = &[
         "a person's session",
         "create_session delete_session list_sessions end_session create_cli_code redeem_cli_code",
     ),
+    ("a person's session", "start_link_session"),
+    ("a script requests it just before it opens a link", "create_link_token"),
+    ("a guest's view of `roadstead_links`", "list_organization_links"),
     ("signing in, which precedes Terraform", "create_token_exchange lookup_invitation accept_invitation"),
     (
         "a person's account",
@@ -56,6 +59,7 @@ const EXEMPT: &[(&str, &str)] = &[
     ("it decides which controls a client shows", "get_fleet_permissions"),
     ("a person reads it before a one-time action", "preview_suspension preview_member_removal"),
     ("staff use it to find a customer", "search_fleet list_fleet_organizations list_fleet_clusters"),
+    ("staff use it to find a customer", "list_fleet_links"),
     ("saving an account checks it", "check_cloud_account"),
     ("an admin decides each case", "approve_operator_grant"),
     ("an operator confirms each deletion", "delete_cloud_orphans"),
@@ -95,6 +99,7 @@ const EXEMPT: &[(&str, &str)] = &[
         "back_up_manager verify_backups rewrap_keys rotate_fleet_ca finalize_upgrade",
     ),
     ("a response to an incident, which no apply may undo", "apply_brake release_brake confirm_clock"),
+    ("a response to an incident, which no apply may undo", "disable_link enable_link"),
     ("a one-time action; `roadstead_plan` declares the shard of its organizations", "move_organization"),
     ("a one-time action of an operator", "remove_fleet_member create_operator_grant revoke_operator_grant"),
 ];
@@ -111,6 +116,7 @@ const MOVED_FIELDS: &[(&str, &str, &str, &str)] = &[
     ("fork_cluster", "run_jobs", "roadstead_cluster", "fork_run_jobs"),
     ("fork_cluster", "share_volumes", "roadstead_cluster", "fork_share_volumes"),
     ("fork_cluster", "allow_inconsistent_volumes", "roadstead_cluster", "fork_allow_inconsistent_volumes"),
+    ("fork_cluster", "with_link_guests", "roadstead_cluster", "fork_with_link_guests"),
     ("fork_cluster", "time_to_live_seconds", "roadstead_cluster_settings", "time_to_live_seconds"),
     ("upgrade_cluster", "version", "roadstead_cluster", "kubernetes_version"),
     ("roll_back_cluster", "version", "roadstead_cluster", "kubernetes_version"),

@@ -31,10 +31,10 @@ const SUBCATEGORIES: &[Subcategory] = &[
     Subcategory {
         audience: TENANTS,
         subject: "clusters",
-        resources: "addon cluster cluster_hibernation cluster_settings",
+        resources: "addon cluster cluster_hibernation cluster_settings link",
         data_sources: "addon_catalog addons cluster cluster_availability cluster_incidents cluster_keys \
             cluster_status cluster_storage cluster_upgrade_check cluster_usage clusters control_plane_logs \
-            deleted_clusters operations receipts restore_point restore_points versions",
+            deleted_clusters link_status links operations receipts restore_point restore_points versions",
     },
     Subcategory {
         audience: TENANTS,
@@ -179,7 +179,7 @@ fn the_cluster_module_offers_every_argument() {
         }
     }
     let of_forks = "source point replace_lost_volumes with_volumes allow_outbound allow_public_load_balancers \
-        allow_unconfined_pods run_jobs share_volumes allow_inconsistent_volumes";
+        allow_unconfined_pods run_jobs share_volumes allow_inconsistent_volumes with_link_guests";
     let expected: Vec<String> =
         of_forks.split(' ').map(|name| format!("roadstead_cluster.fork_{name}")).collect();
     assert_eq!(missing, expected);
@@ -246,6 +246,7 @@ fn write_rows(page: &mut String, prefix: &str, attributes: &[Attribute]) {
             AttributeType::Text => ("string", &[]),
             AttributeType::TextMap => ("map(string)", &[]),
             AttributeType::TextList => ("list(string)", &[]),
+            AttributeType::TextSet => ("set(string)", &[]),
             AttributeType::Single(nested) => ("object", nested),
             AttributeType::Set(nested) => ("set(object)", nested),
             AttributeType::List(nested) => ("list(object)", nested),

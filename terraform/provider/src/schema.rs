@@ -46,6 +46,8 @@ pub struct Attribute {
     pub is_kept_on_destroy: bool,
     /// While this member of a nested attribute is unset, the manager's value is not read into the state.
     pub is_ignored_if_unset: bool,
+    /// The manager replaces this field instead of merging it, and takes no null. A patch has its whole value.
+    pub is_sent_whole: bool,
 }
 
 pub type ValueValidator = fn(&TerraformValue) -> Result<(), String>;
@@ -57,6 +59,8 @@ pub enum AttributeType {
     Text,
     TextMap,
     TextList,
+    /// An unordered set of texts.
+    TextSet,
     /// One object.
     Single(Vec<Attribute>),
     /// An unordered set of objects.
@@ -107,6 +111,7 @@ impl Attribute {
             is_empty_significant: false,
             is_kept_on_destroy: false,
             is_ignored_if_unset: false,
+            is_sent_whole: false,
         }
     }
     pub fn bool(name: &'static str, description: &'static str) -> Attribute {
@@ -123,6 +128,9 @@ impl Attribute {
     }
     pub fn text_list(name: &'static str, description: &'static str) -> Attribute {
         Attribute::new(name, AttributeType::TextList, description)
+    }
+    pub fn text_set(name: &'static str, description: &'static str) -> Attribute {
+        Attribute::new(name, AttributeType::TextSet, description)
     }
     pub fn single(name: &'static str, description: &'static str, attributes: Vec<Attribute>) -> Attribute {
         Attribute::new(name, AttributeType::Single(attributes), description)
@@ -186,6 +194,10 @@ impl Attribute {
         self.is_ignored_if_unset = true;
         self
     }
+    pub fn sent_whole(mut self) -> Attribute {
+        self.is_sent_whole = true;
+        self
+    }
     pub fn unreadable(mut self) -> Attribute {
         self.unreadable = true;
         self
@@ -209,9 +221,10 @@ impl Attribute {
         match &self.kind {
             _ if self.source != AttributeSource::Optional || self.is_empty_significant => None,
             AttributeType::TextMap => Some(TerraformValue::Map(BTreeMap::new())),
-            AttributeType::TextList | AttributeType::Set(_) | AttributeType::List(_) => {
-                Some(TerraformValue::List(Vec::new()))
-            }
+            AttributeType::TextList
+            | AttributeType::TextSet
+            | AttributeType::Set(_)
+            | AttributeType::List(_) => Some(TerraformValue::List(Vec::new())),
             AttributeType::Text if self.unreadable => Some("".into()),
             AttributeType::Number if self.unreadable => Some(0u32.into()),
             _ => None,
@@ -238,7 +251,9 @@ impl Attribute {
             (AttributeType::TextMap, TerraformValue::Map(items)) if items.values().all(is_text) => {
                 Ok(TerraformValue::Map(items))
             }
-            (AttributeType::TextList, TerraformValue::List(items)) if items.iter().all(is_text) => {
+            (AttributeType::TextList | AttributeType::TextSet, TerraformValue::List(items))
+                if items.iter().all(is_text) =>
+            {
                 Ok(TerraformValue::List(items))
             }
             (AttributeType::Single(attributes), value @ TerraformValue::Map(_)) => {
@@ -266,6 +281,7 @@ impl Attribute {
             AttributeType::Text => (r#""string""#, None),
             AttributeType::TextMap => (r#"["map","string"]"#, None),
             AttributeType::TextList => (r#"["list","string"]"#, None),
+            AttributeType::TextSet => (r#"["set","string"]"#, None),
             AttributeType::Single(attributes) => {
                 ("", Some(nested(attributes, proto::object::NestingMode::Single)))
             }

@@ -4,7 +4,7 @@ use async_trait::async_trait;
 
 use crate::diagnostic::Diagnostic;
 use crate::resource::{DataSource, RequestContext, client_diagnostic};
-use crate::resources::checks;
+use crate::resources::{checks, link};
 use crate::schema::{Attribute, Schema};
 use crate::value::AttributeMap;
 
@@ -96,6 +96,8 @@ impl DataSource for ClusterDataSource {
                 .computed(),
                 Attribute::text("server_name", "TLS server name (SNI) of the cluster at the gateway.")
                     .computed(),
+                Attribute::text_map("links", "URL of each link that the caller may open, by its name.")
+                    .computed(),
                 Attribute::text("created_at", "Creation time in RFC 3339 format.").computed(),
                 Attribute::text("expires_at", "Time at which the time to live deletes the cluster, or null.")
                     .computed(),
@@ -140,6 +142,7 @@ impl DataSource for ClusterDataSource {
             .with("labels", &cluster.labels)
             .with("endpoint", cluster.endpoint.as_deref())
             .with("server_name", cluster.server_name.as_str())
+            .with("links", link::urls_by_name(&cluster.links))
             .with("expires_at", cluster.expires_at.map(|time| time.to_string()))
             .with("created_at", cluster.created_at.to_string()))
     }

@@ -48,6 +48,8 @@ pub const TABLE: &[(&str, &str, &str)] = &[
     ("roadstead_control_plane_logs", "list_control_plane_logs", "The recent warnings of a cluster's control plane."),
     ("roadstead_access_entries", "list_access_entries", "A cluster's access entries."),
     ("roadstead_addons", "list_addons", "A cluster's add-ons and their health."),
+    ("roadstead_links", "list_links", "A cluster's links."),
+    ("roadstead_link_status", "get_link_status", "Whether a link can serve, and why not. It wakes a hibernated cluster."),
     ("roadstead_join_tokens", "list_join_tokens", "A cluster's join tokens, without their secrets."),
     ("roadstead_node_pools", "list_node_pools", "A cluster's node pools."),
     ("roadstead_node_pool", "get_node_pool", "One node pool with its machines, by its name or ID."),

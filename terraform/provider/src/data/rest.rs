@@ -19,7 +19,7 @@ use crate::value::{AttributeMap, TerraformValue};
 const MAX_PAGES: usize = 1000;
 
 /// The cursor of a list, and the fields that some types have only in the response to their creation.
-const OMITTED: [&str; 4] = ["continue", "secret", "invitation", "invitation_folder"];
+const OMITTED: [&str; 5] = ["continue", "secret", "invitation", "invitation_folder", "invitations"];
 
 #[derive(Clone, Copy)]
 pub struct RestDataSource {
@@ -224,7 +224,7 @@ fn from_json(attribute: &Attribute, value: &Value) -> TerraformValue {
         AttributeType::Bool => value.as_bool().into(),
         AttributeType::Number => value.as_f64().map_or(TerraformValue::Null, TerraformValue::Number),
         AttributeType::Text => text(value),
-        AttributeType::TextList => TerraformValue::List(items.map(text).collect()),
+        AttributeType::TextList | AttributeType::TextSet => TerraformValue::List(items.map(text).collect()),
         AttributeType::List(_) | AttributeType::Set(_) => TerraformValue::List(items.map(object).collect()),
         AttributeType::TextMap => {
             let members = value.as_object().into_iter().flatten();

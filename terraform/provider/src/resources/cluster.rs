@@ -14,7 +14,7 @@ use crate::diagnostic::Diagnostic;
 use crate::resource::{
     ApplyError, PollResult, RequestContext, Resource, client_diagnostic, create_when_name_is_free,
 };
-use crate::resources::{checks, timeouts};
+use crate::resources::{checks, link, timeouts};
 use crate::schema::{Attribute, Schema};
 use crate::value::{AttributeMap, TerraformValue};
 
@@ -31,7 +31,7 @@ const FORK_FLAG_IS_FIXED: &str = "This argument applies only when a fork is crea
  `roadstead_cluster_settings` instead, or run `terraform taint` on the cluster to fork again and lose its data.";
 
 /// The boolean arguments of a fork, with their descriptions. All default to false.
-const FORK_FLAGS: [(&str, &str); 8] = [
+const FORK_FLAGS: [(&str, &str); 9] = [
     (
         "fork_replace_lost_volumes",
         "If true, the fork's claims get new, empty volumes in place of the cloud and `local-path` volumes that \
@@ -65,6 +65,10 @@ const FORK_FLAGS: [(&str, &str); 8] = [
         "fork_allow_inconsistent_volumes",
         "If true, the fork uses snapshots of a pod's volumes that are not from one moment. A database may not \
          start on them.",
+    ),
+    (
+        "fork_with_link_guests",
+        "If true, the fork's links are shared with the same people as the source's. They are always private.",
     ),
 ];
 
@@ -242,6 +246,12 @@ impl Resource for ClusterResource {
                     .computed(),
                 Attribute::text("created_at", "Creation time in RFC 3339 format.").computed(),
                 Attribute::text("state", "State of the cluster: `creating` or `ready`.").volatile(),
+                Attribute::text_map(
+                    "links",
+                    "URL of each link that the caller may open, by its name. A fork starts with the links of its \
+                     source. A new `roadstead_link` appears here after the next refresh.",
+                )
+                .volatile(),
                 timeouts::attribute(),
             ],
         };
@@ -651,6 +661,7 @@ fn fork_request(planned: &AttributeMap, cluster: &CreateCluster) -> Result<Optio
         run_jobs: flag("fork_run_jobs"),
         share_volumes: flag("fork_share_volumes"),
         allow_inconsistent_volumes: flag("fork_allow_inconsistent_volumes"),
+        with_link_guests: flag("fork_with_link_guests"),
         ..CreateFork::new(source, cluster.name.clone())
     }))
 }
@@ -740,6 +751,7 @@ fn to_state(cluster: &Cluster, before: &AttributeMap) -> AttributeMap {
         .with("server_name", cluster.server_name.as_str())
         .with("created_at", cluster.created_at.to_string())
         .with("state", cluster.state.as_str())
+        .with("links", link::urls_by_name(&cluster.links))
         .with("timeouts", before.get("timeouts").clone())
 }
 
@@ -820,6 +832,18 @@ mod tests {
             assert_eq!(actual, [name]);
             assert_eq!(to_state(&web(), &planned).bool(name), Some(true));
         }
+    }
+
+    #[test]
+    fn a_new_link_is_read_and_changes_no_plan() {
+        let schema = ClusterResource.schema();
+        let created = to_state(&web(), &plan(&schema, None, &config("web")).state);
+        let url = "https://api--web-k3x9ab.apps.example.net";
+        let links = serde_json::from_value(serde_json::json!([{"name": "api", "url": url}])).unwrap();
+
+        let read = to_state(&Cluster { links, ..web() }, &created);
+        assert_eq!(read.text_map("links")["api"], url);
+        assert_eq!(plan(&schema, Some(&read), &config("web")).state, read);
     }
 
     #[test]

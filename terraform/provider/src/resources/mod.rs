@@ -4,6 +4,7 @@ pub mod checks;
 pub mod cluster_reference;
 pub mod dry_runs;
 pub mod ephemeral;
+pub mod link;
 pub mod timeouts;
 
 mod access_entry;
@@ -44,6 +45,7 @@ pub fn all() -> Vec<Box<dyn Resource>> {
         Box::new(cluster_settings::RESOURCE),
         Box::new(audit_sink::RESOURCE),
         Box::new(access_entry::RESOURCE),
+        Box::new(link::RESOURCE),
         Box::new(addon::ADDON),
         Box::new(addon::CATALOG_ENTRY),
         Box::new(webhook::RESOURCE),

@@ -105,9 +105,16 @@ impl RestResource {
 
     /// Returns the merge patch from `state` to `planned`. A write-only secret may differ in every run, so it is sent
     /// only if it is new, or if its version or its address changes.
-    fn patch(&self, state: &AttributeMap, planned: &AttributeMap) -> Value {
+    pub(super) fn patch(&self, state: &AttributeMap, planned: &AttributeMap) -> Value {
         let mut patch = merge_patch::between(&self.body(state), &self.body(planned));
         name_all_limits(&mut patch, &self.body(planned));
+
+        for field in self.fields().filter(|field| field.is_sent_whole) {
+            if let Some(change) = patch.get_mut(field.name) {
+                let whole = to_json(planned.get(field.name)).or_else(|| to_json(&field.placeholder()?));
+                *change = whole.unwrap_or_default();
+            }
+        }
 
         let has_new_address = ADDRESS_FIELDS.into_iter().any(|name| patch.get(name).is_some());
         for (field, write_only, version) in self.secrets() {
@@ -353,7 +360,7 @@ fn from_json(kind: &AttributeType, observed: &Value, prior: &TerraformValue) -> 
             number.as_f64().map_or(TerraformValue::Null, TerraformValue::Number)
         }
         (AttributeType::Text, Value::String(string)) => TerraformValue::Text(string.clone()),
-        (AttributeType::TextList, Value::Array(items)) => {
+        (AttributeType::TextList | AttributeType::TextSet, Value::Array(items)) => {
             TerraformValue::List(items.iter().map(text).collect())
         }
         (AttributeType::TextMap, Value::Object(members)) => {

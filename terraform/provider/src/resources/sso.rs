@@ -85,6 +85,11 @@ fn policy_attributes() -> Vec<Attribute> {
              API tokens that operators have created.",
         )
         .default(false),
+        Attribute::bool(
+            "forbid_public_links",
+            "Whether every link needs a sign-in, including those that were made public earlier.",
+        )
+        .default(false),
     ]
 }
 

@@ -1,0 +1,3 @@
+data "roadstead_links" "example" {
+  cluster = roadstead_cluster.shop.id
+}

@@ -1,0 +1,1 @@
+terraform import roadstead_link.web demo/shop/web
