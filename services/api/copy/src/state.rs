@@ -36,13 +36,19 @@ const MANIFEST_MANAGERS: [&str; 13] = [
     "roadstead:addons",
 ];
 
-/// The ConfigMaps in which a control plane publishes its own CA, age and network, by namespace and name.
-const CONTROL_PLANE_CONFIG_MAPS: [(&str, &str); 4] = [
+/// The ConfigMaps in which a control plane publishes its own CA, age, network and links, by namespace and name.
+const CONTROL_PLANE_CONFIG_MAPS: [(&str, &str); 6] = [
     ("kube-public", "cluster-info"),
     ("kube-system", "extension-apiserver-authentication"),
     ("kube-system", "kube-apiserver-legacy-service-account-token-tracking"),
+    ("kube-system", "roadstead-link-targets"),
+    ("kube-system", "roadstead-link-tunnels"),
     ("kube-system", "roadstead-network"),
 ];
+
+/// The ConfigMap with the URLs of a cluster's links. Unless this label has its namespace, it is a user's own.
+const LINK_URLS_CONFIG_MAP: &str = "roadstead-links";
+const LINK_URLS_LABEL: &str = "roadstead.dev/link-urls";
 
 /// Returns true if a tool has written `object` from a manifest.
 pub fn is_declared(object: &Document) -> bool {
@@ -90,5 +96,9 @@ pub fn runtime_state_test(group: &str, kind: &str) -> Option<fn(&Document) -> bo
 }
 
 fn is_control_plane_config_map(map: &Document) -> bool {
-    map.name() == "kube-root-ca.crt" || CONTROL_PLANE_CONFIG_MAPS.contains(&(map.namespace(), map.name()))
+    let has_link_urls =
+        map.name() == LINK_URLS_CONFIG_MAP && map.label(LINK_URLS_LABEL) == Some(map.namespace());
+    has_link_urls
+        || map.name() == "kube-root-ca.crt"
+        || CONTROL_PLANE_CONFIG_MAPS.contains(&(map.namespace(), map.name()))
 }

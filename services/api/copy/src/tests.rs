@@ -195,6 +195,7 @@ fn runtime_state_depends_on_who_wrote_the_object() {
         ("networking.k8s.io/v1", "ServiceCIDR", named("kubernetes"), true),
         ("networking.k8s.io/v1", "ServiceCIDR", named("extra"), false),
         ("v1", "ConfigMap", named("kube-root-ca.crt"), true),
+        ("v1", "ConfigMap", named("roadstead-links"), false),
         ("v1", "Secret", json!({"type": "bootstrap.kubernetes.io/token"}), true),
         ("v1", "Secret", json!({"type": "kubernetes.io/service-account-token"}), false),
         ("snapshot.storage.k8s.io/v1", "VolumeSnapshot", mirror, true),

@@ -31,6 +31,8 @@ pub trait OpenCluster: Send + Sync {
     fn max_backup_bytes(&self) -> u64;
     /// Returns the limit on the total size of the cluster's volumes and snapshots, if it has one.
     fn volume_quota_gib(&self) -> Option<u32>;
+    /// Returns the namespace of each of the cluster's links.
+    fn link_namespaces(&self) -> Vec<String>;
     /// Returns true if a pod may be paused to take snapshots of its volumes.
     fn may_pause_writes(&self) -> bool;
     /// Returns true if the cluster is quarantined, so that its objects must not be interpreted.

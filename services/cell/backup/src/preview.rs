@@ -99,13 +99,15 @@ pub(crate) async fn preview(
         _ => admission.as_ref().is_some_and(|settings| settings.require_confined_pods),
     };
     let volume_quota_gib = hosted.and_then(OpenCluster::volume_quota_gib);
+    let link_namespaces = hosted.map(OpenCluster::link_namespaces);
     let may_pause_writes = hosted.is_none_or(OpenCluster::may_pause_writes);
     let position = deleted_volumes::LogPosition::of(&past_state);
     let plan = move || {
         let mut plan = restore::plan(&kind, choices, &space, &past_state, &deleted_volumes, now)?;
         let current = base_fair_cpu::without_permit(|| space.entries());
         plan.check_pod_security(&current, admission.as_deref());
-        let mut inventory = plan.inventory(&current, &past_state.entries, confines_pods);
+        let mut inventory =
+            plan.inventory(&current, &past_state.entries, confines_pods, link_namespaces.as_deref());
 
         let volumes = match source_space {
             Some(source) if takes_snapshots => {

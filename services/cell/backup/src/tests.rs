@@ -76,6 +76,9 @@ impl OpenCluster for TestCluster {
     fn may_pause_writes(&self) -> bool {
         true
     }
+    fn link_namespaces(&self) -> Vec<String> {
+        Vec::new()
+    }
     fn volume_quota_gib(&self) -> Option<u32> {
         None
     }

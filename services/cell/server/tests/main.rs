@@ -5,6 +5,7 @@ mod authorization;
 mod backup;
 mod billing;
 mod layers;
+mod links;
 mod quarantine;
 
 use std::time::Duration;

@@ -13,8 +13,8 @@ use crate::metrics::{AdmissionLabels, AdmissionMetrics, AdmissionPhase};
 use crate::policy::{MutatingAdmissionPolicy, ParamAuthorization, ValidatingAdmissionPolicy};
 use crate::webhook::{MutatingAdmissionWebhook, ValidatingAdmissionWebhook, WebhookMetrics};
 use crate::{
-    certificates, confinement, features, limits, namespace, network, node, pod, pod_security, quota, resize,
-    service_account, storage,
+    certificates, confinement, features, limits, links, namespace, network, node, pod, pod_security, quota,
+    resize, service_account, storage,
 };
 
 /// An admission plug-in, or a chain of them.
@@ -217,6 +217,7 @@ pub fn default_chain() -> AdmissionChain {
             Arc::new(features::NodeDeclaredFeatureValidator),
             Arc::new(resize::PodResizeValidator),
             Arc::new(confinement::PodConfinement),
+            Arc::new(links::LinkProtection),
             Arc::new(quota::ResourceQuota),
         ])
     });

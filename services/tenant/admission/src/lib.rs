@@ -23,6 +23,7 @@ mod confinement;
 mod expression;
 mod features;
 mod limits;
+mod links;
 mod matching;
 mod metrics;
 mod namespace;

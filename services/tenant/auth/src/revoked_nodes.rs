@@ -11,7 +11,7 @@
 use std::time::Duration;
 
 use jiff::Timestamp;
-use store_mvcc::{KeyPrecondition, KeySpace, StoreKey, StoredValue, WriteOp};
+use store_mvcc::{KeyPrecondition, KeySpace, StoreKey, StoredEntry, StoredValue, WriteOp};
 
 use crate::constrained_impersonation::NODE_PREFIX;
 
@@ -39,5 +39,15 @@ pub fn revoke_op(node: &str, now: Timestamp) -> WriteOp {
 /// Returns the group that a certificate of `user` must have, or `None` unless `user` is a node that was revoked.
 pub fn required_group(key_space: &KeySpace, user: &str) -> Option<String> {
     let entry = key_space.get(&StoreKey::new(COLLECTION, user.strip_prefix(NODE_PREFIX)?))?;
-    Some(format!("{REJOINED_GROUP_PREFIX}{}", String::from_utf8_lossy(&entry.value.body)))
+    Some(group_of(&entry))
+}
+
+/// Returns the name of each revoked node with its [`required_group`], sorted by name.
+pub fn required_groups(key_space: &KeySpace) -> Vec<(String, String)> {
+    let entries = key_space.snapshot(COLLECTION);
+    entries.range("", None).map(|entry| (entry.key.name.to_string(), group_of(entry))).collect()
+}
+
+fn group_of(entry: &StoredEntry) -> String {
+    format!("{REJOINED_GROUP_PREFIX}{}", String::from_utf8_lossy(&entry.value.body))
 }

@@ -5,6 +5,7 @@ use std::collections::HashSet;
 
 use api_copy::CLOUD_DRIVER;
 use api_copy::blocked::{BlockReason, Cause, Inventory, RESOURCES};
+use api_helpers::links::URLS_CONFIG_MAP;
 use base_fair_cpu::pace;
 use store_mvcc::{EntryMap, StoreKey, StoredEntry, WriteOp};
 use tenant_admission::pod_escape;
@@ -13,8 +14,15 @@ use crate::{RestorePlan, entries_of, new_entry, parse_document, rules};
 
 impl RestorePlan {
     /// Returns the inventory of the cluster that this plan makes of `current`. `confines_pods` is true if that cluster
-    /// starts only the pods whose connections it can block.
-    pub fn inventory(&self, current: &EntryMap, past: &EntryMap, confines_pods: bool) -> Inventory {
+    /// starts only the pods whose connections it can block. `link_namespaces` has the namespaces of today's links. If
+    /// they are unknown, those of `past` are assumed.
+    pub fn inventory(
+        &self,
+        current: &EntryMap,
+        past: &EntryMap,
+        confines_pods: bool,
+        link_namespaces: Option<&[String]>,
+    ) -> Inventory {
         let mut inventory = Inventory::default();
         // A cluster installs this driver by itself, once a claim needs it.
         inventory.add_name("csidrivers", "", CLOUD_DRIVER);
@@ -24,7 +32,12 @@ impl RestorePlan {
             .inspect(|_| pace())
             .filter(|entry| rules::classify(entry) == rules::RestoreClass::KeepCurrent);
         for (namespace, name) in own_maps.filter_map(|entry| entry.key.name.split_once('/')) {
-            inventory.add_name("configmaps", namespace, name);
+            if name != URLS_CONFIG_MAP || link_namespaces.is_none() {
+                inventory.add_name("configmaps", namespace, name);
+            }
+        }
+        for namespace in link_namespaces.unwrap_or_default() {
+            inventory.add_name("configmaps", namespace, URLS_CONFIG_MAP);
         }
 
         let network = StoreKey::new("configmaps", "kube-system/roadstead-network");

@@ -60,6 +60,10 @@ pub(crate) fn service() -> Json {
     json!({"spec": {"type": "NodePort", "clusterIP": "10.96.0.9", "clusterIPs": ["10.96.0.9"], "ports": [{"nodePort": 30001}]}})
 }
 
+fn link_urls() -> Json {
+    json!({"metadata": {"labels": {"roadstead.dev/link-urls": "a"}}})
+}
+
 pub(crate) fn describe(plan: &RestorePlan) -> String {
     let sign = |op: &WriteOp| if matches!(op, WriteOp::Put { .. }) { '+' } else { '-' };
     let ops = plan.ops.iter().map(|op| format!("{}{} {}", sign(op), op.key().collection, op.key().name));
@@ -103,6 +107,8 @@ fn each_kind_is_restored_deleted_and_forked_by_its_rule() {
         ("_quota store", json!({}), [false; 3]),
         ("_restore pending", json!({}), [false; 3]),
         ("configmaps a/kube-root-ca.crt", json!({}), [false; 3]),
+        ("configmaps a/roadstead-links", link_urls(), [false; 3]),
+        ("configmaps a/roadstead-links", json!({}), [true; 3]),
         ("pods a/x", json!({}), [true, true, true]),
         ("pods a/x", owned_by("replicasets a/x"), [false; 3]),
         ("validatingwebhookconfigurations x", json!({"webhooks": [{"name": "url"}]}), [true, true, false]),
@@ -118,6 +124,28 @@ fn each_kind_is_restored_deleted_and_forked_by_its_rule() {
         ];
         assert_eq!(plans.map(|plan| !plan.ops.is_empty()), expected, "{location} {body}");
         assert_eq!(describe(&restore(&with, &with, WITH_RBAC, NOW)), "", "{location}");
+    }
+}
+
+#[test]
+fn a_preview_expects_the_urls_of_todays_links() {
+    let container = json!({"envFrom": [{"configMapRef": {"name": "roadstead-links"}}]});
+    let pod = ("pods a/x", json!({"spec": {"containers": [container]}}));
+    let without = cluster(std::slice::from_ref(&pod));
+    let with = cluster(&[pod, ("configmaps a/roadstead-links", link_urls())]);
+    let empty = cluster(&[]);
+
+    for (past, link_namespaces, is_missing) in [
+        (&with, Some(vec!["a".to_owned()]), false),
+        (&without, Some(vec!["a".to_owned()]), false),
+        (&with, Some(Vec::new()), true),
+        (&with, None, false),
+        (&without, None, true),
+    ] {
+        let plan = fork(&empty, past, DEFAULTS, NOW);
+        let blocked = plan.inventory(&empty, past, false, link_namespaces.as_deref()).into_blocked();
+        let actual = blocked.iter().any(|workload| workload.message.contains("roadstead-links"));
+        assert_eq!(actual, is_missing, "{link_namespaces:?} {blocked:?}");
     }
 }
 

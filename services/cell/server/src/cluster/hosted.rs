@@ -15,6 +15,7 @@ use cell_backup::{ClusterBackupState, ClusterGuard, HistoryConflict, OpenCluster
 use store_raft::RaftGroup;
 use tenant_apiserver::ControlPlane;
 use tenant_client::SharedApi;
+use tenant_controllers::LinkSettings;
 use tenant_management::KubeadmConfig;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -23,6 +24,7 @@ use crate::assignments::{self, ClusterAssignment};
 use crate::cloud::controllers::CloudControllerState;
 use crate::cluster::activity::IdleState;
 use crate::cluster::frontend::ClusterFrontend;
+use crate::cluster::links::link_settings;
 use crate::cluster::usage::{UsageGuard, UsageTracker};
 use crate::config::ActivityConfig;
 use crate::holds::{Hold, Holds};
@@ -38,6 +40,8 @@ deref_to_fields!(HostedCluster => HostedClusterFields);
 pub(crate) struct HostedClusterFields {
     /// The manager's latest assignment. Tasks that act on it subscribe to this channel.
     pub(crate) assignment: watch::Sender<ClusterAssignment>,
+    /// The assignment's links. Subscribers are notified only when they change.
+    pub(crate) links: watch::Sender<Arc<LinkSettings>>,
     pub(crate) id: ClusterId,
     pub(crate) group: RaftGroup,
     pub(crate) plane: Arc<ControlPlane>,
@@ -113,6 +117,11 @@ impl HostedCluster {
         }
         if assignment.hibernated.is_none() && !self.store_only {
             self.allow_loops();
+        }
+
+        let links = link_settings(&assignment);
+        if **self.links.borrow() != links {
+            self.links.send_replace(Arc::new(links));
         }
         self.assignment.send_replace(assignment);
     }
@@ -231,6 +240,9 @@ impl OpenCluster for HostedCluster {
     }
     fn volume_quota_gib(&self) -> Option<u32> {
         self.assignment.borrow().directives.limits.volume_gib
+    }
+    fn link_namespaces(&self) -> Vec<String> {
+        self.links.borrow().links.iter().map(|link| link.namespace.clone()).collect()
     }
     fn is_manually_hibernated(&self) -> bool {
         self.assignment.borrow().hibernated.is_some()

@@ -2,7 +2,7 @@
 //!
 //! They are level-triggered, so stopping and starting them is the same as a failover. While they are stopped,
 //! [`HeartbeatTracker`] accounts for every revision. They restart on the first write that is not a heartbeat,
-//! when one of their timers is due, or when a node stops sending heartbeats.
+//! when one of their timers is due, when the cluster's links change, or when a node stops sending heartbeats.
 //! They keep running while one has a timer that exists only in memory, such as an eviction or a backoff.
 
 use std::collections::HashMap;
@@ -13,7 +13,8 @@ use base_clock::SharedClock;
 use base_net::tasks::TaskGroup;
 use serde_json::Value;
 use store_mvcc::{CollectionWatch, KeySpace, Revision, StoreEvent, StoredEntry};
-use tenant_controllers::{PendingWork, PendingWorkProbe};
+use tenant_controllers::{LinkSettings, PendingWork, PendingWorkProbe};
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::cluster::activity::{IDLE_COLLECTION, IdleState, MIN_INACTIVE_MS, WAKE_LEAD_MS};
@@ -40,15 +41,16 @@ pub(crate) async fn run(
     clock: SharedClock,
     start: impl Fn(Arc<PendingWorkProbe>) -> TaskGroup,
 ) {
+    let mut links = hosted.links.subscribe();
     loop {
         let pending_work = Arc::new(PendingWorkProbe::default());
         let controller_tasks = start(pending_work.clone());
         let Some(idle_threshold) = hosted.activity_config().idle_after() else { return };
         let (heartbeats, due_ms) =
-            wait_until_idle(hosted.group().space(), &pending_work, &clock, idle_threshold).await;
+            wait_until_idle(hosted.group().space(), &pending_work, &mut links, &clock, idle_threshold).await;
         controller_tasks.stop(STOP_TIMEOUT).await;
         tracing::debug!(cluster = %hosted.id(), "cluster is idle");
-        let reason = stay_idle(&hosted, &clock, heartbeats, due_ms).await;
+        let reason = stay_idle(&hosted, &mut links, &clock, heartbeats, due_ms).await;
         tracing::debug!(cluster = %hosted.id(), reason, "active");
     }
 }
@@ -56,6 +58,7 @@ pub(crate) async fn run(
 async fn wait_until_idle(
     space: &Arc<KeySpace>,
     pending_work: &PendingWorkProbe,
+    links: &mut watch::Receiver<Arc<LinkSettings>>,
     clock: &SharedClock,
     idle_threshold: Duration,
 ) -> (HeartbeatTracker, Option<i64>) {
@@ -69,6 +72,9 @@ async fn wait_until_idle(
         if quiet_since.elapsed() < idle_threshold {
             continue;
         }
+
+        // The controllers' response covers the changes up to here.
+        links.mark_unchanged();
         let Ok(PendingWork::Idle { due }) = tokio::time::timeout(CHECK_INTERVAL, pending_work.query()).await
         else {
             continue;
@@ -85,6 +91,7 @@ async fn wait_until_idle(
 /// Keeps the cluster idle until the controllers are needed, and returns the reason.
 async fn stay_idle(
     hosted: &HostedCluster,
+    links: &mut watch::Receiver<Arc<LinkSettings>>,
     clock: &SharedClock,
     mut heartbeats: HeartbeatTracker,
     due_ms: Option<i64>,
@@ -124,7 +131,10 @@ async fn stay_idle(
         *hosted.idle.lock() = Some(IdleState { revision: heartbeats.accounted_revision, due_ms, has_nodes });
         // Ignore the result: a timeout just triggers the next check, and the `applied` channel cannot close,
         // because `hosted` keeps the Raft group that owns its sender alive.
-        let _ = tokio::time::timeout_at(check_at, applied.changed()).await;
+        tokio::select! {
+            _ = tokio::time::timeout_at(check_at, applied.changed()) => {}
+            Ok(()) = links.changed() => return "a change of its links",
+        }
     }
 }
 

@@ -177,6 +177,7 @@ fn start_loops(
         }),
         custom_network: Some(leader_settings.custom_network),
         network,
+        links: Some(hosted.links.subscribe()),
         signer: Some(Arc::new(ClusterSigner {
             ca: hosted.plane.pki().ca().clone(),
             serving_names: Box::new(move || Some(weak_cluster.upgrade()?.serving_names())),

@@ -12,6 +12,7 @@ pub(crate) mod idle;
 #[cfg(debug_assertions)]
 pub(crate) mod injection;
 pub(crate) mod leader;
+pub(crate) mod links;
 pub(crate) mod machine_tokens;
 pub(crate) mod nodes;
 pub(crate) mod rejected_joins;

@@ -18,6 +18,7 @@ use crate::assignments::{AssignmentError, ClusterAssignment};
 use crate::cloud::controllers::CloudControllerState;
 use crate::cluster::hosted::{HostedCluster, HostedClusterFields};
 use crate::cluster::leader::run_leader_loops;
+use crate::cluster::links::link_settings;
 use crate::cluster::tunnels::{TunnelDialer, TunnelMount, announce_tunnels};
 use crate::cluster::usage::UsageTracker;
 use crate::cluster::{settings, signing_keys};
@@ -183,6 +184,7 @@ async fn open_cluster(
     // This is the only place that sets the value, so it cannot fail.
     let _ = late_plane.set(Arc::downgrade(&plane));
     let cloud_state = CloudControllerState::new(cell.clouds.clone(), &assignment);
+    let links = watch::Sender::new(Arc::new(link_settings(&assignment)));
     let assignment = watch::Sender::new(assignment);
     let latest = assignment.subscribe();
     plane.registry().set_access_start_lookup(Box::new(move |user, namespace| {
@@ -194,6 +196,7 @@ async fn open_cluster(
     tasks.spawn(announce_tunnels(group.clone(), id, tunnels.clone(), cell.peers.clone()));
     let hosted = Arc::new(HostedCluster(Opaque::new(HostedClusterFields {
         assignment,
+        links,
         memory: ClusterMemory::new(id, &frontend.share, group.space()),
         frontend,
         domain: cell.domain.clone(),

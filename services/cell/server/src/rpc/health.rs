@@ -20,7 +20,7 @@ use tonic::Code;
 
 use crate::process::resources;
 use crate::replicas::state::ReplicaState;
-use crate::rpc::{billing, problems, reports};
+use crate::rpc::{billing, links, problems, reports};
 use crate::state::CellState;
 
 /// Interval between samples. Changes are sent with the next sample.
@@ -53,6 +53,7 @@ struct ReplicaStatus {
     leader_term: u64,
     pools_digest: u64,
     usage_digest: u64,
+    node_trust_digest: u64,
     fault: Option<ClusterFault>,
     problems: Option<TenantProblems>,
 }
@@ -132,6 +133,7 @@ fn replica_status(state: &ReplicaState, has_pools: bool) -> ReplicaStatus {
             status.leader_term = term.0;
         }
         status.usage_digest = billing::usage_digest(hosted);
+        status.node_trust_digest = links::node_trust_digest(hosted);
         report = has_pools.then(|| reports::open_report(hosted));
     }
     status.pools_digest = report.as_ref().map_or(0, |report| report.pools_digest);
@@ -153,6 +155,7 @@ fn difference(sent: &HealthSample, current: &HealthSample) -> HealthUpdate {
         leader_term: status.leader_term,
         pools_digest: status.pools_digest,
         usage_digest: status.usage_digest,
+        node_trust_digest: status.node_trust_digest,
         fault: status.fault,
         problems: status.problems,
     };

@@ -8,6 +8,7 @@ mod dry_run;
 mod exchange;
 mod health;
 mod key_rotation;
+mod links;
 mod management;
 mod membership;
 mod node_counts;

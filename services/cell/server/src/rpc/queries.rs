@@ -13,14 +13,15 @@ use fleet_model::audit::{ControlPlaneLogEntry, ControlPlaneLogFilter};
 use fleet_model::backup::{
     PreviewAction, RestorePreview, RestorePreviewQuery, RestoreProgress, RestoreProgressQuery,
 };
+use fleet_model::link_directives::{LinkStatusQuery, NodeTrustQuery};
 use fleet_model::node_revocation::{NodeRevocationSupportQuery, RevokeNodeQuery};
 use fleet_rpc::QueryClusterRequest;
 use tonic::Status;
 
 use crate::rpc::service::{CellService, parse_cluster_id};
 use crate::rpc::{
-    billing, boot_logs, cluster_upgrade, dry_run, key_rotation, management, node_counts, volume_copies,
-    volumes,
+    billing, boot_logs, cluster_upgrade, dry_run, key_rotation, links, management, node_counts,
+    volume_copies, volumes,
 };
 
 /// Returns the JSON of the response.
@@ -126,6 +127,8 @@ pub(crate) async fn handle(service: &CellService, request: &QueryClusterRequest)
             respond(json, |_: NodeRevocationSupportQuery| std::future::ready(Ok(()))).await
         }
         RevokeNodeQuery::NAME => respond(json, |query| management::revoke_node(service, id, query)).await,
+        NodeTrustQuery::NAME => respond(json, |_: NodeTrustQuery| links::node_trust(service, id)).await,
+        LinkStatusQuery::NAME => respond(json, |query| links::status(service, id, query)).await,
         fleet_model::boot_log::BootLogQuery::NAME => {
             respond(json, |query| boot_logs::read(service, id, query)).await
         }

@@ -154,9 +154,15 @@ const SYSTEM_BINDINGS: &[BindingRow] = &[
 ];
 
 const ROADSTEAD_SYSTEM_ROLES: &[RoleRow] = &[
+    // The ConfigMaps that configure the nodes' DNS server, network and links.
     role(
         "roadstead:dns-configuration",
-        &[allow_named(READ, "core", "configmaps", "kube-dns roadstead-network")],
+        &[allow_named(
+            READ,
+            "core",
+            "configmaps",
+            "kube-dns roadstead-link-targets roadstead-link-tunnels roadstead-network",
+        )],
     ),
     // A hosted scheduler reads its configuration from a ConfigMap instead of a file. The rule cannot be
     // restricted by name: in-process clients list with a field selector, which the authorizer does not treat
@@ -165,7 +171,11 @@ const ROADSTEAD_SYSTEM_ROLES: &[RoleRow] = &[
 ];
 
 const ROADSTEAD_SYSTEM_BINDINGS: &[BindingRow] = &[
-    bind("roadstead:dns-configuration", "Role/roadstead:dns-configuration", "User:system:kube-proxy"),
+    bind(
+        "roadstead:dns-configuration",
+        "Role/roadstead:dns-configuration",
+        "User:system:kube-proxy Group:system:nodes",
+    ),
     bind(
         "roadstead:scheduler-configuration",
         "Role/roadstead:scheduler-configuration",
