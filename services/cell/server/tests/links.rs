@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use api_helpers::links::{DATA_KEY, LinkTunnels};
+use api_helpers::links::{DATA_KEY, LinkTunnels, TARGETS_CONFIG_MAP, TUNNELS_CONFIG_MAP};
 use base_ids::ClusterId;
 use base_poll::Wait;
 use fleet_model::link::LinkProblem;
@@ -97,12 +97,12 @@ impl TestCluster {
         tokio::time::timeout(TIMEOUT, search).await.expect("the cell reports it in time")
     }
 
-    /// Sends a request as a member of `group`, and returns the response's status and body.
-    async fn send(&self, group: &str, method: Method, path: &str, body: Option<Value>) -> (u16, Value) {
+    /// Sends a request as an admin, and returns the response's status and body.
+    async fn send(&self, method: Method, path: &str, body: Option<Value>) -> (u16, Value) {
         let request = IssueTokenRequest {
             cluster_id: self.id.to_string(),
             user: "ann".to_owned(),
-            groups: vec![group.to_owned()],
+            groups: vec!["system:masters".to_owned()],
             lifetime_seconds: 600,
             ..IssueTokenRequest::default()
         };
@@ -127,12 +127,12 @@ impl TestCluster {
     }
 
     async fn create(&self, path: &str, object: Value) -> (u16, Value) {
-        self.send("system:masters", Method::POST, path, Some(object)).await
+        self.send(Method::POST, path, Some(object)).await
     }
 
     /// Waits until a GET of `path` has this status, and returns the body.
     async fn wait_for_status(&self, path: &str, expected: u16) -> Value {
-        let read = async || Ok(self.send("system:masters", Method::GET, path, None).await);
+        let read = async || Ok(self.send(Method::GET, path, None).await);
         Wait::up_to(TIMEOUT).until(path, read, |(status, _)| *status == expected).await.unwrap().1
     }
 }
@@ -140,7 +140,7 @@ impl TestCluster {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn links_are_published_despite_quotas_and_cannot_be_forged() {
     let mut cluster = TestCluster::start(300, 900).await;
-    let metadata = json!({"name": "roadstead-link-targets"});
+    let metadata = json!({"name": TARGETS_CONFIG_MAP});
     let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata});
     let (status, refusal) = cluster.create(SYSTEM_MAPS, map).await;
     assert!(status == 403 && refusal.to_string().contains("the cluster's links"), "{refusal}");
@@ -159,12 +159,21 @@ async fn links_are_published_despite_quotas_and_cannot_be_forged() {
     assert_eq!(tunnels.edges[0].address, "127.0.0.1:1");
 
     map["data"][DATA_KEY] = json!("{}");
-    assert_eq!(cluster.send("system:masters", Method::PUT, TUNNELS, Some(map)).await.0, 403);
+    assert_eq!(cluster.send(Method::PUT, TUNNELS, Some(map)).await.0, 403);
 
     cluster.wait_for_status(TARGETS, 200).await;
-    for (group, expected) in [("system:nodes", 200), ("strangers", 403)] {
-        for path in [TARGETS, TUNNELS] {
-            assert_eq!(cluster.send(group, Method::GET, path, None).await.0, expected, "{group} {path}");
+    for (group, verb, is_allowed) in
+        [("system:nodes", "watch", true), ("system:nodes", "update", false), ("strangers", "watch", false)]
+    {
+        for name in [TARGETS_CONFIG_MAP, TUNNELS_CONFIG_MAP] {
+            let access =
+                json!({"verb": verb, "resource": "configmaps", "namespace": "kube-system", "name": name});
+            let spec = json!({"user": "system:node:n1", "groups": [group], "resourceAttributes": access});
+            let review =
+                json!({"apiVersion": "authorization.k8s.io/v1", "kind": "SubjectAccessReview", "spec": spec});
+            let (_, review) =
+                cluster.create("/apis/authorization.k8s.io/v1/subjectaccessreviews", review).await;
+            assert_eq!(review["status"]["allowed"], is_allowed, "{review}");
         }
     }
 
