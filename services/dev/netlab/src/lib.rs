@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 
 use base_poll::Wait;
 use nix::sched::{CloneFlags, setns, unshare};
+use tokio::net::TcpSocket;
 
 /// Timeout for events that are expected. It can be long, because only a failing test waits for all of it.
 pub const TEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -130,11 +131,16 @@ impl NetnsHost {
         });
     }
 
-    /// Sends a request to `10.0.0.1:80`, `udp 10.0.0.1:53`, or `udp 10.0.0.1:53 from 4000` (with a fixed
-    /// source port). Returns the response, `refused` or `dropped`.
+    /// Sends a request to `10.0.0.1:80`, `10.0.0.1:80 from 10.0.0.9` (with a fixed source address), `udp 10.0.0.1:53`,
+    /// or `udp 10.0.0.1:53 from 4000` (with a fixed source port). Returns the response, `refused` or `dropped`.
     pub fn request(&self, target: &str, timeout: Duration) -> String {
         let response = self.enter(|| match target.strip_prefix("udp ") {
-            None => request_tcp(target.parse().unwrap(), timeout),
+            None => match target.split_once(" from ") {
+                Some((target, source)) => {
+                    request_tcp(connect_from(source.parse().unwrap(), target.parse().unwrap(), timeout)?)
+                }
+                None => request_tcp(TcpStream::connect_timeout(&target.parse().unwrap(), timeout)?),
+            },
             Some(target) => {
                 let (target, port) = match target.split_once(" from ") {
                     Some((target, port)) => (target, port.parse().unwrap()),
@@ -169,8 +175,18 @@ impl NetnsHost {
     }
 }
 
-fn request_tcp(target: SocketAddr, timeout: Duration) -> io::Result<String> {
-    let mut stream = TcpStream::connect_timeout(&target, timeout)?;
+/// The standard library cannot bind a socket before it connects.
+fn connect_from(source: IpAddr, target: SocketAddr, timeout: Duration) -> io::Result<TcpStream> {
+    let stream = tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+        let socket = if source.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
+        socket.bind(SocketAddr::new(source, 0))?;
+        tokio::time::timeout(timeout, socket.connect(target)).await??.into_std()
+    })?;
+    stream.set_nonblocking(false)?;
+    Ok(stream)
+}
+
+fn request_tcp(mut stream: TcpStream) -> io::Result<String> {
     stream.set_read_timeout(Some(TEST_TIMEOUT))?;
     stream.shutdown(std::net::Shutdown::Write)?;
     let mut response = String::new();

@@ -6,6 +6,7 @@
 //! enabled.
 
 use std::io;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
@@ -51,6 +52,16 @@ pub struct CniConfig {
     /// The node's `spec.podCIDRs`: at most one per IP family.
     pub pod_cidrs: Vec<Subnet>,
     pub mtu: u32,
+}
+
+/// Returns the address from which the node with `pod_cidr` connects to pods for links, or `None` if the range has no
+/// room for one. NetworkPolicies recognize links by it.
+///
+/// It is the last address of the range, which no pod of any release has. `host-local` leaves it out in IPv4, and would
+/// reach it in IPv6 only after all other addresses.
+pub fn link_source(pod_cidr: &Subnet) -> Option<IpAddr> {
+    // The first three addresses are for the node, the gateway and a pod.
+    pod_cidr.address_at(3).map(|_| pod_cidr.last_address())
 }
 
 /// Returns the first of the usual directories below `root` that has all required plug-ins, or else Debian's.
@@ -208,6 +219,18 @@ mod tests {
             std::fs::create_dir_all(&dir).unwrap();
             PLUGINS.iter().for_each(|plugin| std::fs::write(dir.join(plugin), "").unwrap());
             assert_eq!(find_plugins(root.path()), dir);
+        }
+    }
+
+    #[test]
+    fn links_come_from_the_last_address_of_a_pod_cidr() {
+        for (cidr, expected) in [
+            ("10.244.1.0/24", Some("10.244.1.255")),
+            ("fd00:1::/64", Some("fd00:1::ffff:ffff:ffff:ffff")),
+            ("10.244.1.7/32", None),
+        ] {
+            let actual = link_source(&cidr.parse().unwrap()).map(|address| address.to_string());
+            assert_eq!(actual.as_deref(), expected);
         }
     }
 

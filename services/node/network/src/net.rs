@@ -98,6 +98,9 @@ impl Subnet {
         };
         self.contains(address).then_some(address)
     }
+    pub fn last_address(&self) -> IpAddr {
+        self.0.broadcast()
+    }
     /// Splits this range into all subranges of length `prefix`, in order.
     pub fn subnets(&self, prefix: u8) -> impl Iterator<Item = Subnet> + use<> {
         let prefix = prefix.clamp(self.prefix(), self.0.max_prefix_len());

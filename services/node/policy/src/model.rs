@@ -1,9 +1,10 @@
 //! The cluster state that a node needs to enforce policies.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::net::{IpAddr, SocketAddr};
+use std::sync::LazyLock;
 
-use api_helpers::PodView;
+use api_helpers::{PodView, links};
 use k8s_openapi::api::core::v1::{ContainerPort, Pod};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::NetworkPolicySpec;
@@ -20,6 +21,13 @@ const IDENTITY_ANNOTATION: &str = "network-policy.roadstead.dev/identity";
 /// Maximum number of sandboxes remembered, several times the number that a node runs. The API already has the
 /// addresses of older ones.
 const MAX_SANDBOXES: usize = 1024;
+
+/// The pod from which policies see the connections of links come.
+pub(crate) static LINK_SOURCE: LazyLock<PodIdentity> = LazyLock::new(|| PodIdentity {
+    namespace: links::NAMESPACE.to_owned(),
+    labels: [(links::SOURCE_LABEL.to_owned(), "true".to_owned())].into(),
+    ports: Vec::new(),
+});
 
 /// The namespace (empty for cluster-scoped objects) and name of an object.
 pub type ObjectKey = (String, String);
@@ -51,6 +59,8 @@ pub struct PolicyInputs {
     /// before the API does.
     pub sandboxes: Vec<LocalPod>,
     pub local_services: Vec<NodeLocalService>,
+    /// The addresses from which the nodes, this one included, connect to pods for links.
+    pub link_sources: BTreeSet<IpAddr>,
 }
 
 /// The objects from one watch, and whether the initial list is complete.

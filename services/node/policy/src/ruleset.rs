@@ -13,6 +13,7 @@ pub(crate) enum PolicyChain {
     Prerouting,
     Input,
     Forward,
+    Output,
     FromPods,
     ToPods,
     Admin(TrafficPath),
@@ -34,6 +35,7 @@ impl PolicyChain {
             PolicyChain::Prerouting => "prerouting",
             PolicyChain::Input => "input",
             PolicyChain::Forward => "forward",
+            PolicyChain::Output => "output",
             PolicyChain::FromPods => "from-pods",
             PolicyChain::ToPods => "to-pods",
             PolicyChain::Admin(TrafficPath::Ingress) => "admin-in",
@@ -112,7 +114,8 @@ impl Ruleset {
 fn empty_chains() -> String {
     let mut text = nft::empty_table(TABLE);
     // The priority is before the point at which `node_network::firewall` starts to count the drops of other programs.
-    for name in [PolicyChain::Prerouting, PolicyChain::Input, PolicyChain::Forward].map(PolicyChain::name) {
+    let hooks = [PolicyChain::Prerouting, PolicyChain::Input, PolicyChain::Forward, PolicyChain::Output];
+    for name in hooks.map(PolicyChain::name) {
         text +=
             &format!("add chain inet {TABLE} {name} {{ type filter hook {name} priority filter - 10; }}\n");
     }

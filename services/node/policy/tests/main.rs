@@ -396,6 +396,68 @@ fn flushed_policies_return_at_once() {
     lab.expect("c!a");
 }
 
+#[test]
+#[ignore = "needs root; run `cargo xtask test --system`"]
+fn links_are_treated_alike_from_this_node_and_from_another() {
+    let lab = PolicyLab::start();
+    let own = ["10.244.1.255", "fd00:1::ffff:ffff:ffff:ffff"];
+    let remote = ["10.244.2.255", "fd00:2::ffff:ffff:ffff:ffff"];
+    lab.node.sh(&format!("ip addr add {} dev lo; ip addr add {} dev lo nodad", own[0], own[1]));
+    let other_node = lab.node.attach("uplink", &[(remote[0], "10.244.1.1"), (remote[1], "fd00:1::1")]);
+    lab.update(|cluster| {
+        cluster.link_sources = own.iter().chain(&remote).map(|address| address.parse().unwrap()).collect()
+    });
+    let expect = |expected: &str| {
+        for (node, sources) in [(&lab.node, own), (&other_node, remote)] {
+            node.expect(&format!("10.244.1.2:80 from {}", sources[0]), expected);
+            node.expect(&format!("[fd00:1::2]:80 from {}", sources[1]), expected);
+        }
+    };
+
+    let in_kube_system = label("ns", "kube-system");
+    let links = json!({
+        "namespaceSelector": in_kube_system, "podSelector": label("roadstead.dev/link-source", "true"),
+    });
+    let from = |peers: Value| to_a(json!({"from": peers}));
+    let anywhere = json!([{"ipBlock": {"cidr": "0.0.0.0/0"}}, {"ipBlock": {"cidr": "::/0"}}]);
+    for (spec, expected) in [
+        (deny(&["Egress"]), "a"),
+        (deny(&["Ingress"]), "dropped"),
+        (from(json!([links])), "a"),
+        (from(json!([{"namespaceSelector": in_kube_system}])), "a"),
+        (from(json!([{"namespaceSelector": in_kube_system, "podSelector": label("pod", "b")}])), "dropped"),
+        (from(json!([{"podSelector": {}}])), "dropped"),
+        (from(anywhere), "a"),
+        (to_a(json!({"from": [links], "ports": [{"port": "web"}]})), "a"),
+        (to_a(json!({"from": [links], "ports": [{"port": 81}]})), "dropped"),
+    ] {
+        lab.set_policies(&[spec]);
+        expect(expected);
+        // Probes stay exempt.
+        lab.node.expect("10.244.1.2:80", "a");
+    }
+
+    // A rule for links admits nobody else.
+    lab.set_policies(&[from(json!([links]))]);
+    lab.expect("b!a r!a o!a");
+
+    let links = json!({"pods": links});
+    for (action, peer, network_policy, expected) in [
+        ("Deny", &links, to_a(json!({})), "dropped"),
+        ("Allow", &links, deny(&["Ingress"]), "a"),
+        ("Pass", &links, deny(&["Ingress"]), "dropped"),
+        ("Deny", &pods("b"), to_a(json!({})), "a"),
+    ] {
+        lab.set_admin_policies(&[admin_policy_for_a(Some(1), "ingress", &[(action, peer)])]);
+        lab.set_policies(&[network_policy]);
+        expect(expected);
+    }
+
+    // A pod is closed until its node knows it.
+    lab.update(|cluster| cluster.pods.set(key("x", "a"), None));
+    expect("dropped");
+}
+
 fn pods(name: &str) -> Value {
     json!({"pods": {"namespaceSelector": {}, "podSelector": label("pod", name)}})
 }

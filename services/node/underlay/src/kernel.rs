@@ -7,7 +7,7 @@ use sha2::{Digest, Sha256};
 
 use super::{DEVICE, PORT, UnderlayError, VNI, wireguard};
 use node_network::netlink::{self, NetworkLink};
-use node_network::{CommandError, Subnet, run};
+use node_network::{CommandError, Subnet, cni, run};
 
 /// The protocol number of our routes and the metric of our addresses. It identifies the entries left by a
 /// killed run, so that other software's entries are not touched. The number is from the unassigned range of
@@ -71,7 +71,7 @@ pub(super) fn mac_of(pod_cidr: &Subnet) -> String {
 }
 
 /// Returns the commands that assign the first address of each pod CIDR to each of `target_links`, and set the MAC and
-/// MTU of the VXLAN device if it is one of them.
+/// MTU of the VXLAN device if it is one of them. They also assign the source addresses of links to `lo`.
 pub(super) fn local_endpoint_commands(
     links: &[NetworkLink],
     local_cidrs: &[Subnet],
@@ -89,6 +89,7 @@ pub(super) fn local_endpoint_commands(
 
     let mut missing: Vec<(&str, IpAddr)> =
         target_links.iter().flat_map(|link| local_cidrs.iter().map(|cidr| (*link, cidr.base()))).collect();
+    missing.extend(local_cidrs.iter().filter_map(cni::link_source).map(|address| ("lo", address)));
     let mut removals = String::new();
     for link in links.iter().filter(|link| [DEVICE, wireguard::DEVICE, "lo"].contains(&link.name.as_str())) {
         for address in link
@@ -107,13 +108,34 @@ pub(super) fn local_endpoint_commands(
     }
 
     for (target_link, address) in missing {
-        let nodad = if address.is_ipv6() { " nodad" } else { "" };
-        commands.ip += &format!("address replace {address} dev {target_link} metric {OWNER_TAG}{nodad}\n");
+        // The kernel must not choose the source address of links for the node's other connections.
+        let options = match (address, is_link_source(address)) {
+            (IpAddr::V4(_), false) => "",
+            (IpAddr::V4(_), true) => " scope host",
+            (IpAddr::V6(_), false) => " nodad",
+            (IpAddr::V6(_), true) => " nodad preferred_lft 0",
+        };
+        commands.ip += &format!("address replace {address} dev {target_link} metric {OWNER_TAG}{options}\n");
     }
 
     // Remove addresses last, because the kernel deletes a link's routes together with its last address.
     commands.address_removals = removals;
     commands
+}
+
+/// Returns the source addresses of links that [`local_endpoint_commands`] has assigned.
+pub(super) fn link_sources(links: &[NetworkLink]) -> Vec<IpAddr> {
+    let addresses = links.iter().filter(|link| link.name == "lo").flat_map(|link| &link.addresses);
+    let own = addresses.filter(|address| address.metric == Some(OWNER_TAG.into()));
+    own.map(|address| address.local).filter(|address| is_link_source(*address)).collect()
+}
+
+/// Tells the two kinds of our addresses apart. The first address of a range is even, and the last one is odd.
+fn is_link_source(address: IpAddr) -> bool {
+    match address {
+        IpAddr::V4(address) => address.to_bits() & 1 == 1,
+        IpAddr::V6(address) => address.to_bits() & 1 == 1,
+    }
 }
 
 /// The route to a pod CIDR.

@@ -596,6 +596,12 @@ pub async fn ipv6_on_same_interface(address: IpAddr) -> Result<Option<IpAddr>, U
     Ok(uplink(&netlink::links().await?, address)?.stable_ipv6())
 }
 
+/// Returns the addresses from which this node connects to pods for links, at most one of each family. They exist from
+/// the first [`Underlay::apply`] on, also while no agent runs. See `node_network::cni::link_source`.
+pub fn link_sources() -> BoxFuture<'static, Result<Vec<IpAddr>, CommandError>> {
+    Box::pin(async { Ok(kernel::link_sources(&netlink::links().await?)) })
+}
+
 fn uplink(links: &[NetworkLink], address: IpAddr) -> Result<&NetworkLink, UnderlayError> {
     links.iter().find(|link| link.has_address(address)).ok_or(UnderlayError::NoUplink(address))
 }

@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use super::kernel::{ForwardingState, PodRoute, mac_of};
 use super::wireguard::{self, WireGuardPeer, WireGuardPeers};
 use super::{DEVICE, PORT, PeerNode, Peers, TABLE, Underlay, UnderlayMode, VNI, relay, relay_cipher};
-use node_network::{IpFamily, Subnet, nft};
+use node_network::{IpFamily, Subnet, cni, nft};
 
 /// The minimum link MTU that IPv6 requires (RFC 8200).
 const IPV6_MTU_MIN: u32 = 1280;
@@ -253,6 +253,17 @@ fn render_rules(
         }
     }
 
+    // The IPv4 source address of links is the broadcast address of this node's pods, so they get the gateway's address
+    // instead. Policies have seen the packet by then. Since they take the address for a pod, it accepts no connection:
+    // a rule that allows egress to `kube-system` would otherwise open the node's ports.
+    let mut to_link_sources = String::new();
+    for cidr in local_cidrs {
+        let Some(source) = cni::link_source(cidr) else { continue };
+        let ip = cidr.family().keyword();
+        masquerade += &format!("{ip} saddr {source} {ip} daddr {cidr} masquerade\n");
+        to_link_sources += &format!("{ip} daddr {source} counter drop\n");
+    }
+
     // Any host that reaches the VXLAN port can spoof any pod's address, so only nodes may reach it. This
     // excludes their pods, whose packets would arrive masqueraded, either directly or through a node port.
     // The relay delivers frames over the loopback interface.
@@ -272,7 +283,7 @@ fn render_rules(
          chain from-nodes {{\nct status dnat drop\niif lo accept\n{from_nodes}drop\n}}\n\
          chain prerouting {{ type filter hook prerouting priority filter;\n\
          udp dport {PORT} @th,96,24 {VNI} goto from-nodes\n\
-         ct state established,related accept\n{forged}}}\n}}\n",
+         ct state established,related accept\n{to_link_sources}{forged}}}\n}}\n",
         nft::delete_table(TABLE)
     )
 }

@@ -165,6 +165,35 @@ fn dual_stack_pods_connect_across_a_router_and_are_cleaned_up() {
 
 #[test]
 #[ignore = "needs root; run `cargo xtask test --system`"]
+fn the_source_address_of_links_reaches_pods_on_every_node_and_accepts_nothing() {
+    let source_v6 = "fd00:1::ffff:ffff:ffff:ffff";
+    for mode in [UnderlayMode::Vxlan, UnderlayMode::Routes] {
+        let (_network, [node_a, node_b]) = node_pair([2, 2], mode);
+        node_a.cni("ADD", &Value::Null);
+        node_b.cni("ADD", &Value::Null);
+        let sources = node_a.host.block_on(node_underlay::link_sources()).unwrap();
+        assert_eq!(Vec::from_iter(sources.iter().map(ToString::to_string)), ["10.244.1.255", source_v6]);
+
+        node_a.host.expect_eventually("10.244.1.2:80 from 10.244.1.255", "one 10.244.1.1");
+        node_a.host.expect_eventually("10.244.2.2:80 from 10.244.1.255", "two 10.244.1.255");
+        node_b.pod.expect_eventually("10.244.1.0:80", "node");
+        node_b.pod.expect("10.244.1.255:80", "dropped");
+        assert!(!node_a.host.request("10.244.2.2:80", TEST_TIMEOUT).contains(".255"));
+
+        // The nodes have no IPv6 addresses for direct routes.
+        if mode == UnderlayMode::Vxlan {
+            node_a.host.expect_eventually(&format!("[fd00:1::2]:80 from {source_v6}"), "one");
+            node_a
+                .host
+                .expect_eventually(&format!("[fd00:2::2]:80 from {source_v6}"), &format!("two {source_v6}"));
+            node_b.pod.expect(&format!("[{source_v6}]:80"), "dropped");
+            assert!(!node_a.host.request("[fd00:2::2]:80", TEST_TIMEOUT).contains("ffff"));
+        }
+    }
+}
+
+#[test]
+#[ignore = "needs root; run `cargo xtask test --system`"]
 fn only_nodes_reach_the_vxlan_port() {
     let (network, [node_a, node_b]) = node_pair([2, 2], UnderlayMode::Vxlan);
     let pod = node_a.host.attach("veth0", &[("10.244.1.2", "10.244.1.1")]);

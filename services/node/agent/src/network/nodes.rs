@@ -2,9 +2,11 @@
 //! to other nodes, publishes this node's keys, and reports reachability and encryption in conditions of this Node.
 //! While the cluster has a custom pod network, the routes and conditions are removed.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use api_helpers::links::CARRIER_ANNOTATION;
 use base_clock::SystemClock;
 use base_net::tasks::TaskGroup;
 use k8s_openapi::api::core::v1::{Node, NodeCondition};
@@ -49,6 +51,8 @@ pub struct NodesState {
     pub firewall_condition: Option<NodeCondition>,
     /// True if this Node has the annotation of `confinement`. `None` until the Node has registered.
     pub confines_pods: Option<bool>,
+    /// True if this Node has registered, and does not say yet that it can carry links.
+    lacks_carrier_annotation: bool,
     /// This node as its peers see it.
     published: PeerNode,
     peers: Peers,
@@ -69,11 +73,29 @@ pub fn start(
 ) -> watch::Receiver<NodesState> {
     let (sender, nodes) = watch::channel(NodesState::default());
     tasks.spawn(run_unless_replaced(network.clone(), address, underlay, nodes.clone()));
+    tasks.spawn(offer_to_carry_links(network.clone(), nodes.clone()));
     let network = network.clone();
     tasks.spawn(run_watch::<Node>(network.watch_clients.apis(Api::all), None, move |event| {
-        sender.send_if_modified(|nodes| nodes.apply_event(event, &network) && nodes.synced);
+        if sender.send_if_modified(|nodes| nodes.apply_event(event, &network) && nodes.synced) {
+            sender.borrow().update_policy_inputs(&network);
+        }
     }));
     nodes
+}
+
+/// Keeps the annotation on this Node without which the control plane does not choose it to carry links.
+async fn offer_to_carry_links(network: NetworkComponents, mut nodes: watch::Receiver<NodesState>) {
+    let api = Api::<Node>::all(network.watch_clients.as_node.clone());
+    let patch = Patch::Merge(json!({"metadata": {"annotations": {CARRIER_ANNOTATION: "true"}}}));
+    while nodes.wait_for(|nodes| nodes.lacks_carrier_annotation).await.is_ok() {
+        let written =
+            timeout(WRITE_TIMEOUT, api.patch(&network.config.name, &PatchParams::default(), &patch)).await;
+        if let Ok(Err(error)) = written {
+            warn!(error = %base_error::chain(&error), "failed to report that the node can carry links");
+        }
+        // After a success, the watch shows the annotation within this time.
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
 }
 
 impl NodesState {
@@ -85,6 +107,25 @@ impl NodesState {
             node_addresses: nodes().flat_map(|node| node.addresses.iter().copied()).collect(),
             ..confinement::without_nodes(config)
         })
+    }
+
+    /// Tells the enforcer this node's pod CIDRs, and the source addresses of links. It applies no rules without the
+    /// former, so a restarted agent never blocks the links of nodes that it has not listed yet.
+    fn update_policy_inputs(&self, network: &NetworkComponents) {
+        // A node can register with any CIDR.
+        let cluster = &network.config.cluster;
+        let is_plausible =
+            |cidr: &&Subnet| cluster.pod_cidr.covers(cidr) || cluster.ipv6.pod_cidr.covers(cidr);
+        let peer_cidrs = self.peers.values().flat_map(|peer| &peer.pod_cidrs).filter(is_plausible);
+        let link_sources: BTreeSet<IpAddr> =
+            peer_cidrs.chain(&self.pod_cidrs).filter_map(cni::link_source).collect();
+
+        network.enforcer.update(|inputs| {
+            let has_changed = inputs.pod_cidrs != self.pod_cidrs || inputs.link_sources != link_sources;
+            inputs.pod_cidrs = self.pod_cidrs.clone();
+            inputs.link_sources = link_sources;
+            has_changed
+        });
     }
 
     /// Applies a watch event. Returns true if the network must be updated.
@@ -107,19 +148,24 @@ impl NodesState {
                 let has_lost_keys = previous.relay_key.is_some() && self.published.relay_key.is_none();
                 let is_annotated = node.annotations().contains_key(confinement::CONFINES_PODS);
                 let was_annotated = self.confines_pods.replace(is_annotated);
-                let has_changed = has_lost_keys || was_annotated != Some(is_annotated);
+                let lacked_carrier_annotation = self.lacks_carrier_annotation;
+                self.lacks_carrier_annotation = !node.annotations().contains_key(CARRIER_ANNOTATION);
+                let has_changed = has_lost_keys
+                    || was_annotated != Some(is_annotated)
+                    || (self.lacks_carrier_annotation && !lacked_carrier_annotation);
                 let pod_cidrs = self.published.pod_cidrs.clone();
                 if pod_cidrs.is_empty() {
                     return has_changed;
                 }
-                network.enforcer.update(|inputs| {
-                    std::mem::replace(&mut inputs.pod_cidrs, pod_cidrs.clone()) != pod_cidrs
-                });
                 std::mem::replace(&mut self.pod_cidrs, pod_cidrs) != self.pod_cidrs || has_changed
             }
             ObjectEvent::Applied((_, name), node) => {
                 let peer = peer_from_node(node);
                 self.peers.insert(name, peer.clone()) != Some(peer)
+            }
+            ObjectEvent::Deleted((_, name), _) if name == network.config.name => {
+                self.lacks_carrier_annotation = false;
+                false
             }
             ObjectEvent::Deleted((_, name), _) => self.peers.remove(&name).is_some(),
             ObjectEvent::Synced(present) => {

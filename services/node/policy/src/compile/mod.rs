@@ -5,6 +5,9 @@
 //! through `to-pods` if its destination is isolated. In those chains a matching allow rule returns, and the
 //! last rule drops.
 //!
+//! The node's own connections are exempt, except those that it opens for links. They pass the `output` hook, and then
+//! the same chains as on any other node.
+//!
 //! The rules depend only on the policies. The pods that they match are kept in sets, so adding or removing a
 //! pod changes only set elements. `budget` limits the rules, and `pod_sets` the elements.
 
@@ -19,10 +22,10 @@ use std::ops::RangeInclusive;
 use k8s_openapi::api::networking::v1::{IPBlock, NetworkPolicyPeer, NetworkPolicyPort, NetworkPolicySpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
-use node_network::{IpFamily, Subnet, nft};
+use node_network::{IpFamily, Subnet, cni, nft};
 
 use self::pod_sets::{PodSet, PodSetMembers};
-use crate::model::{Labels, NodeLocalService, ObjectKey, PodIdentity, PolicyInputs};
+use crate::model::{LINK_SOURCE, Labels, NodeLocalService, ObjectKey, PodIdentity, PolicyInputs};
 use crate::ruleset::{NftSet, PolicyChain, Ruleset, TrafficPath};
 
 /// Returns the ruleset for `cluster`, or `None` if the required watches are not synced yet.
@@ -52,7 +55,7 @@ pub fn compile(cluster: &PolicyInputs) -> Option<Ruleset> {
     // Policies identify pods by address, so drop packets with a spoofed source. The `ptp` CNI plug-in names
     // its links `veth*`.
     ruleset.add_rule(PolicyChain::Prerouting, "iifname \"veth*\" fib saddr . iif oif missing drop");
-    for chain in [PolicyChain::Forward, PolicyChain::Input] {
+    for chain in [PolicyChain::Forward, PolicyChain::Input, PolicyChain::Output] {
         ruleset.add_rule(chain, "ct state established,related accept");
     }
     // A pod that may not reach its node still needs neighbor discovery to find its gateway.
@@ -157,9 +160,13 @@ impl<'a> RuleCompiler<'a> {
             .values()
             .map(|group| (&group.identity, group.addresses.iter().copied().filter(is_remote).collect()));
 
+        let is_in_family = |address: &IpAddr| IpFamily::from_address(*address) == cidr.family();
+        let link_sources: Vec<IpAddr> = cluster.link_sources.iter().copied().filter(is_in_family).collect();
+        let links = (&*LINK_SOURCE, link_sources);
+
         let mut pods_by_namespace: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for (identity, addresses) in
-            local.iter().map(|(address, identity)| (*identity, vec![*address])).chain(remote)
+            local.iter().map(|(address, identity)| (*identity, vec![*address])).chain(remote).chain([links])
         {
             pods_by_namespace.entry(identity.namespace.as_str()).or_default().push((identity, addresses));
         }
@@ -186,6 +193,8 @@ impl<'a> RuleCompiler<'a> {
                 format!("{ip} {address_field} {cidr} {ip} {address_field} != {known_addresses} counter drop"),
             );
         }
+
+        self.add_link_rule(&format!("{ip} daddr {cidr} {ip} daddr != {known_addresses} counter drop"));
 
         // Traffic from a pod to itself is always allowed. It can pass through here by way of a Service.
         let pairs = self.local_pods.keys().map(|address| format!("{address} . {address}")).collect();
@@ -246,13 +255,23 @@ impl<'a> RuleCompiler<'a> {
 
         let isolated = self.add_set("isolated", None, isolated);
         if !self.cluster.has_admin_policies() {
-            self.ruleset
-                .add_rule(PolicyChain::Forward, format!("{ip} {pod_field} {isolated} jump {}", chain.name()));
+            let jump = format!("{ip} {pod_field} {isolated} jump {}", chain.name());
+            if direction == PolicyDirection::Ingress {
+                self.add_link_rule(&jump);
+            }
+            self.ruleset.add_rule(PolicyChain::Forward, jump);
         } else if direction == PolicyDirection::Ingress {
             self.compile_admin_tiers(TrafficPath::Ingress, &isolated);
         } else {
             self.compile_admin_tiers(TrafficPath::Egress, &isolated);
             self.compile_admin_tiers(TrafficPath::ToNode, &isolated);
+        }
+    }
+
+    /// Adds `rule` for the connections that this node opens for links.
+    fn add_link_rule(&mut self, rule: &str) {
+        if let Some(source) = cni::link_source(&self.cidr) {
+            self.ruleset.add_rule(PolicyChain::Output, format!("{} saddr {source} {rule}", self.ip));
         }
     }
 

@@ -33,6 +33,9 @@ impl RuleCompiler<'_> {
         let local_pods = format!("{ip} {pod_field} {cidr}");
         let pass = format!("goto {}", baseline_chain.name());
         self.ruleset.add_rule(hook, format!("iif != lo {local_pods} jump {}", admin_chain.name()));
+        if path == TrafficPath::Ingress {
+            self.add_link_rule(&format!("{local_pods} jump {}", admin_chain.name()));
+        }
         self.compile_tier(&self.cluster.admin, path, admin_chain, &pass);
         self.ruleset.add_rule(admin_chain, format!("{local_pods} {pass}"));
         self.ruleset.add_rule(baseline_chain, format!("{ip} {pod_field} {isolated} {network_policies}"));
