@@ -74,6 +74,9 @@ pub struct LocalProviderConfig {
     pub simulate_machines: bool,
     /// The address at which machines reach their cluster.
     pub gateway: SocketAddr,
+    /// The address at which machines reach an edge on this host.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub edge: Option<SocketAddr>,
     #[serde(default = "default_machines_max")]
     pub machines_max: u8,
     #[serde(default = "default_machine_types")]

@@ -138,6 +138,7 @@ pub(crate) async fn protect_host(host: &HostNetwork, config: &LocalProviderConfi
     let relay = node_agent::loopback_only_resolver().map(|_| IpAddr::V4(host.gateway()));
     let access = HostAccess {
         gateway: config.gateway,
+        edge: config.edge,
         balancer_pool: config.balancer_pool,
         name_servers: name_servers
             .filter(|address: &IpAddr| address.is_ipv4() && !address.is_loopback())

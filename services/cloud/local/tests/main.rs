@@ -33,6 +33,7 @@ fn config(data: &Path, pool: &str) -> LocalProviderConfig {
         bridge_of: None,
         simulate_machines: false,
         gateway: "127.0.0.1:1".parse().unwrap(),
+        edge: None,
         machines_max: 4,
         machine_types: cloud_local::default_machine_types(),
         balancer_pool: pool.parse().unwrap(),

@@ -8,7 +8,7 @@ use std::ops::Range;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
@@ -318,28 +318,20 @@ impl TestFleet {
 
     /// Stops the fleet gracefully with SIGINT, as Ctrl-C does.
     pub fn stop(&mut self) -> Result<()> {
-        let Some(mut child) = self.child.take() else { return Ok(()) };
-        kill(Pid::from_raw(i32::try_from(child.id())?), Signal::SIGINT)?;
-        let deadline = Instant::now() + STOP_TIMEOUT;
-        while Instant::now() < deadline {
-            if let Some(status) = child.try_wait()? {
-                if status.success() {
-                    return Ok(());
-                }
-                bail!("`up` exited with {status}");
-            }
-            std::thread::sleep(Duration::from_millis(20));
+        let Some(child) = self.child.take() else { return Ok(()) };
+        match stop_child(child, Signal::SIGINT)? {
+            Some(status) if status.success() => Ok(()),
+            Some(status) => bail!("`up` exited with {status}"),
+            None => bail!("`up` did not stop within {STOP_TIMEOUT:?}\n{}", self.logs()),
         }
-        child.kill()?;
-        child.wait()?;
-        bail!("`up` did not stop within {STOP_TIMEOUT:?}\n{}", self.logs())
     }
 
-    /// Kills `up`, the cells, the gateway and the local cloud provider with SIGKILL, and waits until they have
-    /// released their locks and ports.
+    /// Kills `up`, the cells, the gateway, the edge and the local cloud provider with SIGKILL, and waits until they
+    /// have released their locks and ports.
     pub fn kill(&mut self) -> Result<()> {
         let mut child_pids = self.children("cell")?;
         child_pids.extend(self.children("gateway")?);
+        child_pids.extend(self.children("edge")?);
         child_pids.extend(self.children("cloud-local")?);
         let Some(mut child) = self.child.take() else { return Ok(()) };
         child.kill()?;
@@ -395,6 +387,21 @@ impl Drop for TestFleet {
             eprintln!("{error:#}");
         }
     }
+}
+
+/// Sends `signal` to `child` and returns its exit status. Returns `None` if it did not exit in time, and was killed.
+pub(crate) fn stop_child(mut child: Child, signal: Signal) -> Result<Option<ExitStatus>> {
+    kill(Pid::from_raw(i32::try_from(child.id())?), signal)?;
+    let deadline = Instant::now() + STOP_TIMEOUT;
+    while Instant::now() < deadline {
+        if let Some(status) = child.try_wait()? {
+            return Ok(Some(status));
+        }
+        std::thread::sleep(Duration::from_millis(20));
+    }
+    child.kill()?;
+    child.wait()?;
+    Ok(None)
 }
 
 /// Copies the binary into `dir`, because other users may not be able to read the build directory.

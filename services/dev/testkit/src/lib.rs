@@ -7,6 +7,7 @@
 
 mod api;
 mod cell_files;
+mod edges;
 mod fleet;
 pub mod guest;
 mod helm;
@@ -30,6 +31,7 @@ pub mod webhook_pod;
 
 pub use api::{ApiClient, Kubeconfig};
 pub use cell_files::CellFiles;
+pub use edges::{LINK_DOMAIN, TestEdge, TestEdges};
 pub use fleet::{
     FleetOptions, TestFleet, binary_under_test, copy_binary_for_other_users, free_port, is_root,
 };

@@ -99,7 +99,7 @@ impl ServiceProcess {
 
 /// Locks the directory, with retries. After a fleet is killed, its cloud provider may still be stopping
 /// machines when the next one starts.
-pub(crate) async fn lock_with_retry(dir: &Path) -> Result<DirLock> {
+pub async fn lock_with_retry(dir: &Path) -> Result<DirLock> {
     let deadline = tokio::time::Instant::now() + LOCK_TIMEOUT;
     loop {
         match lock_dir(dir) {

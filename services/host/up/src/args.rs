@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use cell_server::ProviderConfig;
 use clap::Args;
 use client_cli::args::{BackupArgs, parse_duration};
+use fleet_model::link::LinkOrigin;
 use host_config::ByteSize;
 use manager_server::DatabaseUrl;
 
@@ -36,6 +37,13 @@ pub struct UpArgs {
     /// Listen address of the manager's REST API and the console
     #[arg(long, default_value = "127.0.0.1:8443", value_name = "IP:PORT")]
     pub manager: SocketAddr,
+    /// Listen address of the edge, which serves links at http://NAME.links.localhost:PORT. Default: the address of the
+    /// last start, or else a free port of 127.0.0.1
+    #[arg(long, value_name = "IP:PORT")]
+    pub links: Option<SocketAddr>,
+    /// Origin of links, such as https://apps.example.net, for edges that you join yourself. No edge is then started
+    #[arg(long, conflicts_with = "links", value_name = "URL")]
+    pub link_origin: Option<LinkOrigin>,
     /// Directory for all state of the fleet. Created if missing
     #[arg(long, env = "ROADSTEAD_DATA", default_value = ".roadstead", value_name = "DIR")]
     pub data: PathBuf,

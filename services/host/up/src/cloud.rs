@@ -35,6 +35,7 @@ pub async fn start(
     layout: &DataDirLayout,
     manager: &Manager,
     network: Option<&NodeNetwork>,
+    edge: Option<SocketAddr>,
     binary: &Path,
     tasks: &TaskGroup,
 ) -> Result<ProviderEntry> {
@@ -76,6 +77,7 @@ pub async fn start(
         bridge_of: network.map(|network| network.named_after.clone()),
         simulate_machines: network.is_none(),
         gateway,
+        edge,
         machines_max: cloud_local::default_machines_max(),
         machine_types: cloud_local::default_machine_types(),
         balancer_pool: cloud_local::pool_for_directory(layout.root(), network.is_some()),

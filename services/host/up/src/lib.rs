@@ -1,5 +1,5 @@
 //! `roadstead up`: runs a complete fleet on this machine. The manager runs in this process, and the gateway,
-//! cells and nodes are child processes. Start with [`run`].
+//! the edge, cells and nodes are child processes. Start with [`run`].
 //!
 //! Not here: what each child does (`host-roles`, `host-node`), and the paths in the data directory
 //! (`client_cli::layout`).
@@ -13,6 +13,7 @@ mod clients;
 mod cloud;
 mod dedicated;
 mod dns_relay;
+mod edge;
 mod fleet_id_check;
 mod images;
 mod manager;
@@ -44,9 +45,10 @@ use host_roles::process::StopSignals;
 
 pub use args::UpArgs;
 use dedicated::DedicatedCells;
+use edge::EdgeAddresses;
 use images::ImageServer;
 pub use images::{ImageCommand, run_image_command};
-use manager::LocalManager;
+use manager::{FleetAddresses, LocalManager};
 use members::{LocalCell, MemberLauncher};
 
 /// The zone of all members, except for the shared cells with `--zones`.
@@ -136,6 +138,7 @@ struct LocalFleet {
     managers: TaskGroup,
     cells: TaskGroup,
     gateway: TaskGroup,
+    edge: TaskGroup,
     nodes: TaskGroup,
     clouds: TaskGroup,
     network: OnceLock<nodes::NodeNetwork>,
@@ -144,8 +147,8 @@ struct LocalFleet {
 impl LocalFleet {
     async fn stop(&self) {
         // The manager stops before the members that it watches, or it would report their outage. Nodes and machines
-        // stop while their API server still runs.
-        for group in [&self.nodes, &self.managers, &self.clouds, &self.gateway, &self.cells] {
+        // stop while their API server still runs, and the edge while the manager can take its last usage report.
+        for group in [&self.nodes, &self.edge, &self.managers, &self.clouds, &self.gateway, &self.cells] {
             if !group.stop(Duration::from_secs(30)).await {
                 tracing::warn!("failed to stop all tasks within 30 s");
             }
@@ -177,14 +180,20 @@ async fn bring_up(
     .await?;
     let gateways =
         [gateway_address(options)].into_iter().chain(external_address(options)).chain(node_gateway).collect();
+    let edge = EdgeAddresses::choose(options, layout, network).await?;
+    let own_origin = edge.as_ref().map(EdgeAddresses::origin).transpose()?;
+    let addresses =
+        FleetAddresses { gateways, link_origin: own_origin.or_else(|| options.link_origin.clone()) };
     let (clients, publication) = clients::offer(layout, &binary).unzip();
     let local =
-        manager::start(options, layout, database, gateways, backups.fleet, clients, &fleet.managers).await?;
+        manager::start(options, layout, database, addresses, backups.fleet, clients, &fleet.managers).await?;
     let LocalManager { manager, client, .. } = &local;
     if let Some(network) = network {
         dns_relay::start(network.host_address, &fleet.gateway).await;
     }
-    let provider = cloud::start(options, layout, manager, network, &binary, &fleet.clouds).await?;
+    let edge_for_nodes = edge.as_ref().map(|edge| edge.for_nodes);
+    let provider =
+        cloud::start(options, layout, manager, network, edge_for_nodes, &binary, &fleet.clouds).await?;
     // The first provider is the default for clusters that do not name one.
     let providers =
         [vec![provider], cloud::register_external(options, layout, manager, &fleet.clouds)?].concat();
@@ -203,8 +212,12 @@ async fn bring_up(
     // A wildcard address includes the nodes' network.
     let listen =
         [options.gateway].into_iter().chain(node_gateway.filter(|_| !options.gateway.ip().is_unspecified()));
-    launcher.start_gateway(listen.collect(), &fleet.gateway).await?;
+    let ((), links) = tokio::try_join!(
+        launcher.start_gateway(listen.collect(), &fleet.gateway),
+        edge::start(&launcher, edge, &fleet.edge),
+    )?;
     progress(&format!("gateway on {}", options.gateway));
+    progress(&links);
     if let Some(publication) = publication {
         publication.await?;
     }

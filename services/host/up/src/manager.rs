@@ -10,6 +10,8 @@ use base_net::tasks::TaskGroup;
 use client_cli::args::DEFAULT_OPERATOR_EMAIL;
 use client_cli::layout::DataDirLayout;
 use client_rest::ManagerClient;
+use fleet_model::gates::Gate;
+use fleet_model::link::LinkOrigin;
 use fleet_model::{CreateToken, EmailAddress, Role};
 use host_config::{BackupSection, ClientsSection, DatabaseSection, ManagerFile, PortSection};
 use host_roles::manager::maintain_client_files;
@@ -25,6 +27,12 @@ pub(super) struct LocalManager {
     pub admin_address: SocketAddr,
     /// A client with the operator's token.
     pub client: ManagerClient,
+}
+
+/// The addresses at which users reach clusters and their links.
+pub(super) struct FleetAddresses {
+    pub gateways: Vec<SocketAddr>,
+    pub link_origin: Option<LinkOrigin>,
 }
 
 /// Checks that the database belongs to this directory, and initializes it if it is new.
@@ -45,7 +53,7 @@ pub(super) async fn start(
     options: &UpArgs,
     layout: &DataDirLayout,
     database: DatabaseUrl,
-    gateways: Vec<SocketAddr>,
+    addresses: FleetAddresses,
     backup: Option<BackupSection>,
     clients: Option<ClientsSection>,
     tasks: &TaskGroup,
@@ -82,7 +90,8 @@ pub(super) async fn start(
     file.sign_up_rules = previous.sign_up_rules;
     file.sign_up_rules.require_approval = options.sign_up_approval;
     file.egress.allow.clone_from(&options.egress_allow);
-    file.clusters.gateway_addresses = gateways;
+    file.clusters.gateway_addresses = addresses.gateways;
+    file.clusters.link_origin = addresses.link_origin;
     file.clusters.address_range = super::address_range(options);
     file.clusters.default_replicas = previous.clusters.default_replicas;
     file.clusters.deletion_retention = previous.clusters.deletion_retention;
@@ -100,6 +109,10 @@ pub(super) async fn start(
     admin.set_ready(true);
 
     file.fleet.listen = Some(manager.rpc_address);
+    if !manager.allows(Gate::Links) {
+        // After a rollback, the previous release could not read the file, and would forget its settings.
+        file.clusters.link_origin = None;
+    }
     write_private(&layout.manager_config(), host_config::to_yaml(&file)?.as_bytes())?;
     let url = maintain_client_files(&file, &manager, tasks)?;
     let client =

@@ -1,5 +1,5 @@
-//! The cells and the gateway. They have the same configuration files and enroll in the same way as on machines
-//! of their own, except that `up` creates their tokens.
+//! The cells, the gateway and the edge. They have the same configuration files and enroll in the same way as on
+//! machines of their own, except that `up` creates their tokens.
 
 use std::net::SocketAddr;
 use std::path::{Path, absolute};
@@ -17,6 +17,7 @@ use host_config::{
 };
 use host_roles::member::{CellReady, cell_id};
 use host_roles::process::listen;
+use serde::Serialize;
 use tokio::net::TcpListener;
 
 use super::manager::LocalManager;
@@ -156,13 +157,10 @@ impl MemberLauncher<'_> {
     }
 
     pub async fn start_gateway(&self, listen: Vec<SocketAddr>, tasks: &TaskGroup) -> Result<()> {
-        let (dir, name): (_, Slug) = (self.layout.gateway(), "gateway".parse()?);
-        ensure_private_dir(&dir)?;
-
         let file = GatewayFile {
             managers: vec![self.local.manager.rpc_address.into()],
-            name: Some(name.clone()),
-            data_dir: Some(dir.clone()),
+            name: Some("gateway".parse()?),
+            data_dir: Some(self.layout.gateway()),
             listen,
             whole_loopback: true,
             admin: PortSection::listening_on(ANY_LOCAL_PORT),
@@ -171,23 +169,35 @@ impl MemberLauncher<'_> {
             drain_timeout: TimeSpan { seconds: 0 },
             ..GatewayFile::default()
         };
+        self.start_proxy(&file.member(), &file, tasks).await
+    }
 
-        if !self.is_enrolled(Member::load(&dir, &[]).ok().flatten().as_ref()) {
-            // A gateway has no data, so it starts over with a new key. That also repairs damaged files.
+    /// Starts the gateway or the edge from its configuration `file`. Each is named after its role.
+    pub async fn start_proxy(
+        &self,
+        settings: &MemberSettings,
+        file: &(impl Serialize + Sync),
+        tasks: &TaskGroup,
+    ) -> Result<()> {
+        let role = settings.role;
+        let name: Slug = role.as_str().parse()?;
+        let dir = &settings.data_dir;
+        ensure_private_dir(dir)?;
+
+        if !self.is_enrolled(Member::load(dir, &[]).ok().flatten().as_ref()) {
+            // It has no data of its own, so it starts over with a new key. That also repairs damaged files.
             let member_dir = dir.join("member");
             if member_dir.exists() {
                 std::fs::remove_dir_all(&member_dir)
                     .with_context(|| format!("cannot remove {}", member_dir.display()))?;
             }
-            let previous =
-                self.known.iter().find(|known| known.role == FleetRole::Gateway && known.name == name);
-            self.enroll(&file.member(), &name, previous.map(|previous| previous.id), None, Vec::new())
-                .await?;
+            let previous = self.known.iter().find(|known| known.role == role && known.name == name);
+            self.enroll(settings, &name, previous.map(|previous| previous.id), None, Vec::new()).await?;
         }
 
-        let path = config_file(&dir, FleetRole::Gateway);
-        write_private(&path, host_config::to_yaml(&file)?.as_bytes())?;
-        let ((), _running) = self.child(FleetRole::Gateway, &name, &path).keep_running(tasks).await?;
+        let path = config_file(dir, role);
+        write_private(&path, host_config::to_yaml(file)?.as_bytes())?;
+        let ((), _running) = self.child(role, &name, &path).keep_running(tasks).await?;
         Ok(())
     }
 

@@ -28,7 +28,7 @@ pub(super) fn check(layout: &DataDirLayout) -> Result<()> {
     Ok(())
 }
 
-/// Gives root the data of the cells and the gateway, if an ordinary user has run them before. They drop the capability
+/// Gives root the data of the cells, the gateway and the edge, if an ordinary user has run them before. They drop the capability
 /// to change the mode of another user's files.
 pub(super) fn take_over(layout: &DataDirLayout) -> Result<()> {
     if !geteuid().is_root()
@@ -39,7 +39,13 @@ pub(super) fn take_over(layout: &DataDirLayout) -> Result<()> {
     }
 
     // The logs are last, so that the next start repeats an interrupted change.
-    let dirs = [layout.root().join("cells"), layout.root().join("backups"), layout.gateway(), layout.logs()];
+    let dirs = [
+        layout.root().join("cells"),
+        layout.root().join("backups"),
+        layout.gateway(),
+        layout.edge(),
+        layout.logs(),
+    ];
     let status = Command::new("chown")
         .args(["-R", "-h", "0:0"])
         .args(dirs.iter().filter(|dir| dir.exists()))

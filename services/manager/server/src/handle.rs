@@ -7,6 +7,7 @@ use base_admin::AdminServer;
 use base_ids::{CellId, FleetMemberId, Slug, UserId};
 use fleet_model::enrollment::{CreateEnrollmentToken, EnrollmentToken};
 use fleet_model::fleet::FleetRole;
+use fleet_model::gates::Gate;
 use fleet_model::{ApiToken, CreateToken, CreatedToken, EmailAddress, SecretString, User};
 use futures::future::BoxFuture;
 use manager_core::error::ManagerError;
@@ -58,6 +59,11 @@ impl Manager {
     /// Returns the members that were removed from the fleet.
     pub fn removed_members(&self) -> std::collections::BTreeSet<FleetMemberId> {
         self.state.settings().removed_members.clone()
+    }
+
+    /// Returns false while the feature waits for `roadstead fleet finalize`.
+    pub fn allows(&self, gate: Gate) -> bool {
+        self.state.settings().allows(gate)
     }
 
     /// Adds a cloud provider that this process sets up itself. This manager then calls it, and sends it the grants.

@@ -30,6 +30,8 @@ const PRIVATE_RANGES: &str = "10.0.0.0/8, 100.64.0.0/10, 172.16.0.0/12, 192.168.
 pub struct HostAccess {
     /// The address at which machines reach their API servers.
     pub gateway: SocketAddr,
+    /// The address at which machines open the tunnels of links.
+    pub edge: Option<SocketAddr>,
     /// The IPv4 range in which load balancers listen.
     pub balancer_pool: Subnet,
     /// The IPv4 addresses on which port 53 is open.
@@ -181,9 +183,8 @@ impl HostNetwork {
         let pool = access.balancer_pool;
 
         let mut allowed = String::new();
-        if access.gateway.is_ipv4() {
-            allowed +=
-                &format!("ip daddr {} tcp dport {} accept\n", access.gateway.ip(), access.gateway.port());
+        for address in [access.gateway].into_iter().chain(access.edge).filter(SocketAddr::is_ipv4) {
+            allowed += &format!("ip daddr {} tcp dport {} accept\n", address.ip(), address.port());
         }
         if let Some(servers) = nft::list(&access.name_servers) {
             allowed += &format!("ip daddr {servers} meta l4proto {{ tcp, udp }} th dport 53 accept\n");

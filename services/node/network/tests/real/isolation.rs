@@ -16,6 +16,7 @@ fn a_machine_reaches_the_internet_but_no_private_network() {
     let gateway = network.gateway();
     let access = HostAccess {
         gateway: (gateway, 6443).into(),
+        edge: Some("10.1.2.3:80".parse().unwrap()),
         balancer_pool: "198.19.0.0/24".parse().unwrap(),
         name_servers: vec!["192.168.1.2".parse().unwrap()],
         ports: vec![5000],
@@ -34,7 +35,7 @@ fn a_machine_reaches_the_internet_but_no_private_network() {
     for (number, (address, open_ports)) in [
         ("198.51.100.2", vec![53, 80, 5000]),
         ("192.168.1.2", vec![53, 5000]),
-        ("10.1.2.3", vec![5000]),
+        ("10.1.2.3", vec![80, 5000]),
         ("172.16.0.2", vec![5000]),
         ("100.64.0.2", vec![5000]),
         ("169.254.169.254", vec![]),
