@@ -9,10 +9,12 @@ use std::collections::BTreeMap;
 use api_helpers::links::{NAMESPACE, SOURCE_LABEL};
 use api_machinery::json::{items, text};
 use api_machinery::{LabelSelector, Labels, Object, steps};
+use ipnet::IpNet;
 use serde_json::Value;
 
 use crate::cache::InformerCache;
 use crate::catalog::res;
+use crate::cluster::network::ClusterNetwork;
 use crate::endpoints::peers::has_admin_policies;
 
 /// Maximum size of the policies of a namespace that gets hints. They are compared with each pod of a link.
@@ -29,7 +31,7 @@ struct IngressPolicy {
 }
 
 impl IngressPolicies {
-    pub fn read(cache: &InformerCache, namespace: &str) -> IngressPolicies {
+    pub fn read(cache: &InformerCache, network: &ClusterNetwork, namespace: &str) -> IngressPolicies {
         let policies = || cache.in_namespace(res::NETWORK_POLICIES, namespace);
         let bytes: usize = policies().map(|policy| policy.body().len()).sum();
         // An admin policy can overrule those of the namespace.
@@ -43,6 +45,7 @@ impl IngressPolicies {
             namespace_labels: &source_namespace.header.labels,
             pod_labels: BTreeMap::from([(SOURCE_LABEL.to_owned(), "true".to_owned())]),
             is_in_policy_namespace: namespace == NAMESPACE,
+            pod_ranges: [network.pod_range.into(), network.ipv6_pod_range().into()],
         };
         IngressPolicies(policies().filter_map(|policy| IngressPolicy::read(policy, &source)).collect())
     }
@@ -84,19 +87,34 @@ struct LinkSource<'a> {
     namespace_labels: &'a Labels,
     pod_labels: BTreeMap<String, String>,
     is_in_policy_namespace: bool,
+    /// Its address depends on the carrier, and is in one of these ranges.
+    pod_ranges: [IpNet; 2],
 }
 
 impl LinkSource<'_> {
     fn is_peer(&self, peer: &Value) -> bool {
+        if peer["ipBlock"].is_object() {
+            return self.may_be_in(&peer["ipBlock"]);
+        }
+
         let namespaces = LabelSelector::from_json(&peer["namespaceSelector"]);
         let pods = LabelSelector::from_json(&peer["podSelector"]);
-
-        // The source has no address that an `ipBlock` could name.
         let is_in_namespace = match namespaces {
             Some(selector) => selector.matches(self.namespace_labels),
             None => pods.is_some() && self.is_in_policy_namespace,
         };
         is_in_namespace && pods.is_none_or(|selector| selector.matches(&self.pod_labels))
+    }
+
+    fn may_be_in(&self, block: &Value) -> bool {
+        let parse = |cidr: &Value| text(cidr).parse::<IpNet>().ok();
+        let Some(cidr) = parse(&block["cidr"]) else { return false };
+
+        self.pod_ranges.iter().any(|range| {
+            let mut exceptions = items(&block["except"]).iter().filter_map(parse);
+            (cidr.contains(range) || range.contains(&cidr))
+                && !exceptions.any(|exception| exception.contains(range))
+        })
     }
 }
 

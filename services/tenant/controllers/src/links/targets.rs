@@ -8,6 +8,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use api_helpers::links::{LinkPod, LinkProtocol, ResolvedLink, TargetProblem};
 use api_machinery::json::{items, text};
 use api_machinery::{LabelSelector, Object};
+use ipnet::IpNet;
 use serde_json::Value;
 
 use super::LinkSpec;
@@ -81,7 +82,8 @@ impl LinkResolver<'_> {
         };
         let selected = self.cache.select(res::PODS, namespace, &service.selector);
         // A custom network enforces the policies in its own way, or not at all.
-        let policies = (!self.has_custom_pod_network).then(|| IngressPolicies::read(self.cache, namespace));
+        let policies = (!self.has_custom_pod_network)
+            .then(|| IngressPolicies::read(self.cache, self.network, namespace));
 
         let mut pods = Vec::new();
         let mut problem = TargetProblem::NoReadyPod;
@@ -121,9 +123,7 @@ impl LinkResolver<'_> {
             // Plug-ins such as Calico and Cilium ignore the node's range.
             !is_node_address
         } else {
-            node.pod_ranges
-                .iter()
-                .any(|range| range.contains(&address) && !is_gateway(range.network(), address))
+            node.pod_ranges.iter().any(|range| range.contains(&address) && !is_reserved(range, address))
         };
 
         let is_service_address =
@@ -132,13 +132,13 @@ impl LinkResolver<'_> {
     }
 }
 
-/// Returns true for the first two addresses of a node's pod range, which lead to the node itself.
-fn is_gateway(network: IpAddr, address: IpAddr) -> bool {
+/// Returns true for the first two addresses and the last one of a node's pod range, which lead to the node itself.
+fn is_reserved(range: &IpNet, address: IpAddr) -> bool {
     let bits = |address: IpAddr| match address {
         IpAddr::V4(v4) => u128::from(v4.to_bits()),
         IpAddr::V6(v6) => v6.to_bits(),
     };
-    bits(address).abs_diff(bits(network)) <= 1
+    bits(address).abs_diff(bits(range.network())) <= 1 || address == range.broadcast()
 }
 
 /// Returns false for the addresses that would lead a carrier to itself, to its cloud's metadata, or to many hosts.
