@@ -307,14 +307,18 @@ pub fn key_from_pem(pem: &str) -> Result<PrivateKeyDer<'static>, PkiError> {
 /// Returns `sha256:<hex>` of the certificate's public key (SubjectPublicKeyInfo), the format of kubeadm's
 /// `--discovery-token-ca-cert-hash`.
 pub fn public_key_hash(cert_pem: &str) -> Result<String, PkiError> {
-    use sha2::{Digest, Sha256};
     let der = CertificateDer::from_pem_slice(cert_pem.as_bytes())
         .map_err(|cause| PkiError::Pem { input: "CA certificate", cause })?;
     let (_, certificate) = x509_parser::parse_x509_certificate(&der).map_err(|_| PkiError::Input {
         input: "CA certificate",
         cause: rcgen::Error::CouldNotParseCertificate,
     })?;
-    Ok(format!("sha256:{}", hex::encode(Sha256::digest(certificate.public_key().raw))))
+    Ok(hash_key_info(certificate.public_key().raw))
+}
+
+pub(crate) fn hash_key_info(subject_public_key_info: &[u8]) -> String {
+    use sha2::{Digest, Sha256};
+    format!("sha256:{}", hex::encode(Sha256::digest(subject_public_key_info)))
 }
 
 /// Returns the expiry time of the first certificate in `pem`, or `None` if there is no valid one.

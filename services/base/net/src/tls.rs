@@ -3,15 +3,15 @@
 use std::sync::Arc;
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::{CryptoProvider, aws_lc_rs};
+use rustls::crypto::{CryptoProvider, aws_lc_rs, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::server::{ClientCertVerifierBuilder, WebPkiClientVerifier};
+use rustls::server::{ClientCertVerifierBuilder, ParsedCertificate, WebPkiClientVerifier};
 use rustls::{
     ClientConfig, ConfigBuilder, DigitallySignedStruct, RootCertStore, ServerConfig, SignatureScheme,
     WantsVerifier,
 };
 
-use crate::pki::{CertificateAndKey, PkiError, certs_from_pem, key_from_pem};
+use crate::pki::{CertificateAndKey, PkiError, certs_from_pem, hash_key_info, key_from_pem};
 
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
@@ -130,7 +130,7 @@ pub fn unverified_client(alpn: &[&str]) -> ClientConfig {
 /// Accepts every server. It does not check the handshake's signature either: that proves nothing for an unverified
 /// key, and webpki would refuse version 1 certificates and short keys, which Go accepts.
 ///
-/// The peer's certificate is therefore meaningless on such a connection. To pin a certificate, write another verifier.
+/// The peer's certificate is therefore meaningless on such a connection. To pin a key, use [`PinnedKey`].
 #[derive(Debug)]
 pub struct AnyCertificate;
 
@@ -162,6 +162,50 @@ impl ServerCertVerifier for AnyCertificate {
         _dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
         Ok(HandshakeSignatureValid::assertion())
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        crypto_provider().signature_verification_algorithms.supported_schemes()
+    }
+}
+
+/// Accepts only a server that has the key with this [`public_key_hash`](crate::pki::public_key_hash). The names, dates
+/// and issuer of its certificate do not matter.
+#[derive(Debug)]
+pub struct PinnedKey(pub String);
+
+impl ServerCertVerifier for PinnedKey {
+    fn verify_server_cert(
+        &self,
+        leaf: &CertificateDer<'_>,
+        _intermediates: &[CertificateDer<'_>],
+        _name: &ServerName<'_>,
+        _ocsp: &[u8],
+        _now: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        let key_info = ParsedCertificate::try_from(leaf)?.subject_public_key_info();
+        if hash_key_info(&key_info) != self.0 {
+            return Err(rustls::Error::General("the server does not have the expected key".to_owned()));
+        }
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        cert: &CertificateDer<'_>,
+        dss: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        verify_tls12_signature(message, cert, dss, &crypto_provider().signature_verification_algorithms)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        cert: &CertificateDer<'_>,
+        dss: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        verify_tls13_signature(message, cert, dss, &crypto_provider().signature_verification_algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

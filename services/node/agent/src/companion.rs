@@ -1,5 +1,5 @@
 //! `roadstead node companion`: provides the parts that a stock kubelet lacks in a hosted cluster. These are
-//! the tunnel (logs, exec, webhooks, the `kubernetes` Service), the pod network, DNS, and Services unless
+//! the tunnel (logs, exec, webhooks, the `kubernetes` Service), the pod network, DNS, links, and Services unless
 //! kube-proxy runs.
 //!
 //! The companion has no identity of its own. It uses the kubelet's certificate, and rereads it as the kubelet
@@ -89,6 +89,7 @@ pub async fn companion(
     let connector = ApiConnector::with_ca(config.server_target()?, &kubelet.ca_pem, Some(identity.clone()))?;
     let tasks = TaskGroup::new();
     tasks.spawn(reload_certificate(options.kubeconfig, identity));
+    let mut links = None;
     let serve = async {
         let client = connector.client(None)?;
         let (address, port) = wait_for_kubelet_endpoint(&client, &config.name).await;
@@ -97,7 +98,7 @@ pub async fn companion(
         config.node_ipv6 = network::dual_stack::ipv6_node_address(&config, &connector, address).await?;
         let settings = NetworkSettings::start(&config, &connector, &tasks).await?;
         let resolvers = run::watch_resolvers(&config, &tasks);
-        network::start(
+        let network = network::start(
             &config,
             &connector,
             &settings,
@@ -107,10 +108,16 @@ pub async fn companion(
             &tasks,
         )
         .await?;
+        links = Some(network.links);
         on_ready(&config.name);
         std::future::pending().await
     };
     let result = stop.run_until_cancelled(serve).await.unwrap_or(Ok(()));
+    if let Some(links) = links
+        && run::is_shutting_down().await
+    {
+        links.drain().await;
+    }
     tasks.stop(run::COMPONENT_STOP_TIMEOUT).await;
     result
 }

@@ -11,6 +11,7 @@ use base_net::tasks::TaskGroup;
 use futures::future::BoxFuture;
 use k8s_openapi::api::core::v1::Taint;
 use node_client::{ApiConnector, RotatingIdentity, ServerTarget};
+use node_dataplane::LinkControl;
 use node_kubelet::{Kubelet, NodeCapacity, ServingConfig};
 use node_network::cni;
 use node_network::node as ground;
@@ -212,7 +213,7 @@ pub fn stop_signal(with_parent: bool) -> BoxFuture<'static, ()> {
 }
 
 /// Returns true if the machine is shutting down, as opposed to only the agent being restarted.
-async fn is_shutting_down() -> bool {
+pub(crate) async fn is_shutting_down() -> bool {
     let command =
         tokio::process::Command::new("systemctl").arg("is-system-running").kill_on_drop(true).output();
     let result = tokio::time::timeout(COMPONENT_STOP_TIMEOUT, command).await;
@@ -227,6 +228,7 @@ struct NodeAgent {
     kubelet: Kubelet,
     containerd: Containerd,
     network: NetworkSettings,
+    links: LinkControl,
 }
 
 impl NodeAgent {
@@ -290,11 +292,23 @@ impl NodeAgent {
         let settings =
             node_kubelet::KubeletConfig { pod_address_hook: Some(network.pod_address_hook()), ..settings };
         let kubelet = Kubelet::run(settings, tasks).await?;
-        Ok(NodeAgent { client: own_client, config, address, kubelet, containerd, network: network_settings })
+        Ok(NodeAgent {
+            client: own_client,
+            config,
+            address,
+            kubelet,
+            containerd,
+            network: network_settings,
+            links: network.links,
+        })
     }
 
     async fn stop(self) {
-        if self.config.machine.is_some() && is_shutting_down().await {
+        let is_machine_stopping = self.config.machine.is_some() && is_shutting_down().await;
+        if is_machine_stopping || self.config.stop_containers_on_exit {
+            self.links.drain().await;
+        }
+        if is_machine_stopping {
             self.kubelet.shut_down().await;
         }
         if !self.config.stop_containers_on_exit {

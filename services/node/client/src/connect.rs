@@ -25,6 +25,7 @@ use rustls::client::{ResolvesClientCert, Resumption};
 use rustls::pki_types::ServerName;
 use rustls::sign::CertifiedKey;
 use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio_rustls::TlsConnector;
@@ -48,7 +49,7 @@ pub struct ServerTarget {
     host: String,
     port: u16,
     name: ServerName<'static>,
-    proxy: Option<HttpProxy>,
+    pub(crate) proxy: Option<HttpProxy>,
 }
 
 impl ServerTarget {
@@ -95,6 +96,38 @@ impl ServerTarget {
             }
             source_address_for(&self.host).await
         })
+    }
+
+    /// Opens a TLS connection over the socket that `wrap` returns. The server's name is resolved each time, because
+    /// gateways come and go.
+    pub(crate) async fn connect<S: AsyncRead + AsyncWrite + Unpin>(
+        &self,
+        tls: &TlsConnector,
+        wrap: fn(TcpStream) -> S,
+    ) -> io::Result<TlsStream<S>> {
+        if let Some(proxy) = &self.proxy {
+            return self.handshake(proxy.connect(&self.uri), tls, wrap).await;
+        }
+        let lookup = tokio::net::lookup_host((self.host.clone(), self.port));
+        let mut addresses: Vec<SocketAddr> = with_timeout(lookup).await?.collect();
+        // The resolver sorts addresses, which would send all nodes of a network to one gateway.
+        addresses.shuffle(&mut rand::rng());
+        let mut attempts = Vec::new();
+        for address in addresses {
+            attempts.push(self.handshake(TcpStream::connect(address), tls, wrap));
+        }
+        first_success(attempts).await
+    }
+
+    async fn handshake<S: AsyncRead + AsyncWrite + Unpin>(
+        &self,
+        tcp: impl Future<Output = io::Result<TcpStream>>,
+        tls: &TlsConnector,
+        wrap: fn(TcpStream) -> S,
+    ) -> io::Result<TlsStream<S>> {
+        let tcp = with_timeout(tcp).await?;
+        tcp.set_nodelay(true)?;
+        with_timeout(tls.connect(self.name.clone(), wrap(tcp))).await
     }
 }
 
@@ -190,7 +223,7 @@ pub struct ApiConnector {
     target: ServerTarget,
     tls: Arc<RwLock<TlsConnector>>,
     ca_pem: Arc<RwLock<String>>,
-    identity: Arc<RotatingIdentity>,
+    pub(crate) identity: Arc<RotatingIdentity>,
 }
 
 impl ApiConnector {
@@ -269,31 +302,9 @@ impl ApiConnector {
         self.identity.generation.subscribe()
     }
 
-    /// Opens a TLS connection. The server's name is resolved each time, because gateways come and go.
     async fn connect(&self) -> io::Result<TlsStream<TcpStream>> {
-        let target = &self.target;
-        if let Some(proxy) = &target.proxy {
-            return self.handshake(proxy.connect(&target.uri)).await;
-        }
-        let lookup = tokio::net::lookup_host((target.host.clone(), target.port));
-        let mut addresses: Vec<SocketAddr> = with_timeout(lookup).await?.collect();
-        // The resolver sorts addresses, which would send all nodes of a network to one gateway.
-        addresses.shuffle(&mut rand::rng());
-        let mut attempts = Vec::new();
-        for address in addresses {
-            attempts.push(self.handshake(TcpStream::connect(address)));
-        }
-        first_success(attempts).await
-    }
-
-    async fn handshake(
-        &self,
-        tcp: impl Future<Output = io::Result<TcpStream>>,
-    ) -> io::Result<TlsStream<TcpStream>> {
-        let tcp = with_timeout(tcp).await?;
-        tcp.set_nodelay(true)?;
         let tls = self.tls.read().clone();
-        with_timeout(tls.connect(self.target.name.clone(), tcp)).await
+        self.target.connect(&tls, std::convert::identity).await
     }
 
     /// Connects and requires HTTP/2, for the tunnel.
@@ -412,7 +423,7 @@ impl Connection for AlpnStream {
         }
     }
 }
-impl tokio::io::AsyncRead for AlpnStream {
+impl AsyncRead for AlpnStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -421,7 +432,7 @@ impl tokio::io::AsyncRead for AlpnStream {
         Pin::new(&mut self.0).poll_read(cx, buf)
     }
 }
-impl tokio::io::AsyncWrite for AlpnStream {
+impl AsyncWrite for AlpnStream {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.0).poll_write(cx, buf)
     }

@@ -1,16 +1,19 @@
 //! The node's connections to its API server, which the agent and the dataplane share.
 //!
 //! An [`ApiConnector`] opens connections and creates Kubernetes clients, with credentials that can be replaced while
-//! they are in use. [`watch`] lists and watches objects with those clients.
+//! they are in use. [`watch`] lists and watches objects with those clients. The connector also reaches a
+//! [`PinnedServer`], such as an edge.
 //!
 //! Not here: obtaining and renewing the credentials (`node-agent`).
 
 mod connect;
 mod http_proxy;
+mod pinned;
 pub mod watch;
 
 pub use connect::{AlpnStream, ApiConnector, ClientCredentials, RotatingIdentity, ServerTarget};
 pub use http_proxy::HttpProxy;
+pub use pinned::PinnedServer;
 
 /// An invalid address or credential.
 #[derive(Debug, thiserror::Error)]

@@ -66,6 +66,9 @@ pub struct DataplaneUpdate {
     pub health_ports: Option<HealthPorts>,
     /// `None` until the agent has listed the Nodes, and while the settings are unchanged.
     pub relay: Option<RelaySettings>,
+    /// True if the node is about to stop, and must take no new requests for links.
+    #[serde(default)]
+    pub drain_links: bool,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -83,6 +86,8 @@ pub struct DataplaneStatus {
     pub dns_metrics: String,
     #[serde(default)]
     pub relay: RelayStatus,
+    #[serde(default)]
+    pub has_link_tunnels: bool,
     /// Set only in the response to [`DataplaneRequest::Retire`].
     pub relay_snapshot: Option<RelaySnapshot>,
 }

@@ -1,5 +1,5 @@
-//! The node's dataplane: the process that serves DNS, the tunnel with the `kubernetes` Service, relayed pod traffic,
-//! and the health checks of load balancers. It outlives the agent, so that pods do not notice a restart.
+//! The node's dataplane: the process that serves DNS, the tunnel with the `kubernetes` Service, links, relayed pod
+//! traffic, and the health checks of load balancers. It outlives the agent, so that pods do not notice a restart.
 //! It has the whole tunnel, because a node has only one, so webhooks stay reachable too.
 //!
 //! The agent calls [`start`], which adopts a running dataplane or starts one. One with another binary or other settings
@@ -11,6 +11,7 @@
 mod channel;
 pub mod conntrack;
 mod dns;
+mod links;
 mod listeners;
 mod pods;
 mod process;
@@ -45,6 +46,7 @@ use crate::channel::{
     ControlChannel, DataplaneLaunch, DataplaneRequest, DataplaneStatus, DataplaneUpdate, ServiceSockets,
 };
 
+pub use crate::links::LinkControl;
 pub use crate::process::run;
 
 /// Files in the data directory. Every dataplane of the node holds a shared lock on the first, also one that waits to
@@ -110,6 +112,7 @@ pub struct DataplaneInputs {
     /// The responses to the health checks of load balancers.
     pub health_ports: watch::Receiver<Option<HealthPorts>>,
     pub relay: RelayControl,
+    pub links: LinkControl,
 }
 
 /// Returns once a dataplane serves and has reported the status of its relay, and keeps one running until `tasks` is
@@ -213,6 +216,7 @@ impl DataplaneSupervisor {
     async fn run(mut self, responded: watch::Sender<bool>) {
         let mut certificate_changes = self.inputs.connector.certificate_changes();
         let mut relay_changes = self.inputs.relay.settings();
+        let mut link_drains = self.inputs.links.is_draining.subscribe();
         let mut channel = None;
         let mut starting: Option<StartingDataplane> = None;
         let mut delays = START_BACKOFF.delays();
@@ -222,6 +226,7 @@ impl DataplaneSupervisor {
             let is_current = match self.send_update(&mut channel).await {
                 Ok(status) => {
                     self.inputs.relay.report(status.relay);
+                    self.inputs.links.has_tunnels.send_replace(status.has_link_tunnels);
                     responded.send_replace(true);
                     node_kubelet::metrics::set_dns_metrics(status.dns_metrics);
                     status.fingerprint == self.fingerprint
@@ -255,6 +260,7 @@ impl DataplaneSupervisor {
                 () = sleep(UPDATE_INTERVAL) => false,
                 Ok(()) = self.inputs.health_ports.changed() => false,
                 Ok(()) = relay_changes.changed() => false,
+                Ok(()) = link_drains.changed() => false,
                 Ok(()) = certificate_changes.changed() => false,
             };
             if is_closed {
@@ -290,6 +296,7 @@ impl DataplaneSupervisor {
             resolvers: (self.inputs.resolvers)(),
             health_ports: self.inputs.health_ports.borrow().clone(),
             relay: None,
+            drain_links: *self.inputs.links.is_draining.borrow(),
         }
     }
 

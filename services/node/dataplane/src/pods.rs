@@ -112,20 +112,22 @@ impl NodePod {
     }
 }
 
-/// Returns a pod's addresses, without those that a forged status could use to reach the machine itself or a
-/// cloud's metadata service.
-fn addresses_of(pod: &Pod) -> Vec<IpAddr> {
-    let is_plausible = |address: &IpAddr| {
-        let is_link_local = match address {
-            IpAddr::V4(address) => address.is_link_local(),
-            IpAddr::V6(address) => address.is_unicast_link_local() || address.to_ipv4_mapped().is_some(),
-        };
-        !is_link_local && !address.is_loopback() && !address.is_unspecified()
+/// Returns false for the addresses that a forged status could use to reach the machine itself or a cloud's metadata
+/// service.
+pub fn is_plausible_pod_address(address: &IpAddr) -> bool {
+    let is_link_local = match address {
+        IpAddr::V4(address) => address.is_link_local(),
+        IpAddr::V6(address) => address.is_unicast_link_local() || address.to_ipv4_mapped().is_some(),
     };
+    !is_link_local && !address.is_loopback() && !address.is_unspecified()
+}
+
+/// Returns a pod's plausible addresses.
+fn addresses_of(pod: &Pod) -> Vec<IpAddr> {
     let running =
         pod.status.iter().filter(|status| !matches!(status.phase.as_deref(), Some("Succeeded" | "Failed")));
     let entries = running.flat_map(|status| status.pod_ips.iter().flatten());
-    entries.filter_map(|entry| entry.ip.parse::<IpAddr>().ok()).filter(is_plausible).collect()
+    entries.filter_map(|entry| entry.ip.parse::<IpAddr>().ok()).filter(is_plausible_pod_address).collect()
 }
 
 #[cfg(test)]

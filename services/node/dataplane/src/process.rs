@@ -20,6 +20,7 @@ use futures::stream::FuturesUnordered;
 use node_client::{ApiConnector, ServerTarget};
 use node_dns::DnsServer;
 use node_kubelet::EventRecorder;
+use node_links::{CarrierConfig, LinkCarrier};
 use node_proxy::{HealthPorts, HealthServers};
 use node_underlay::RelayServer;
 use parking_lot::Mutex;
@@ -36,7 +37,7 @@ use crate::channel::{
     ControlChannel, DataplaneLaunch, DataplaneRequest, DataplaneStatus, DataplaneUpdate, ServiceSockets,
 };
 use crate::pods::NodePods;
-use crate::{LOCK_FILE, conntrack, dns, tunnel};
+use crate::{LOCK_FILE, conntrack, dns, links, tunnel};
 
 /// Time for a successor to read the cluster. It then exits, and the agent starts another one with fresh credentials.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(60);
@@ -112,6 +113,15 @@ async fn serve() -> io::Result<()> {
     info!(pid = std::process::id(), "the dataplane is serving");
 
     let retired = CancellationToken::new();
+    let link_carrier = LinkCarrier::default();
+    link_carrier.set_draining(update.drain_links);
+    let carrier_config = CarrierConfig {
+        node_name: config.node_name,
+        connector: connector.clone(),
+        // The socket's directory is below `/run`.
+        state_dir: path.parent().map(Path::to_owned),
+        pods: Some(links::pod_connector(config.cluster_ranges, custom_pod_network.subscribe())),
+    };
     let control = ControlServer {
         fingerprint,
         sockets,
@@ -121,6 +131,7 @@ async fn serve() -> io::Result<()> {
         health_ports: watch::Sender::new(update.health_ports),
         relay: Mutex::new(relay),
         tunnel: tunnel.clone(),
+        link_carrier: link_carrier.clone(),
         retired: retired.clone(),
     };
     let health = retired.clone().run_until_cancelled_owned(serve_health(control.health_ports.subscribe()));
@@ -133,6 +144,7 @@ async fn serve() -> io::Result<()> {
     serving.spawn(control.run(listener));
     serving.spawn(tunnel::serve_api(api, tunnel.clone(), pods, events, retired.clone()));
     serving.spawn(async move { tunnel.run(CancellationToken::new()).await });
+    serving.spawn(link_carrier.run(carrier_config, retired.clone()));
     let stop_dns = retired.clone();
     serving.spawn(async move {
         let _ = timeout(FIRST_LIST_TIMEOUT, first_lists.wait()).await;
@@ -223,6 +235,7 @@ struct ControlServer {
     health_ports: watch::Sender<Option<HealthPorts>>,
     relay: Mutex<RelayServer>,
     tunnel: TunnelClient,
+    link_carrier: LinkCarrier,
     retired: CancellationToken,
 }
 
@@ -269,6 +282,7 @@ impl ControlServer {
         }
         dns::set_resolvers(&self.dns_server, &update.resolvers);
         self.dns_server.set_confined(update.block_outbound);
+        self.link_carrier.set_draining(update.drain_links);
 
         let is_custom = update.custom_pod_network;
         self.custom_pod_network
@@ -287,6 +301,7 @@ impl ControlServer {
             fingerprint: self.fingerprint.clone(),
             dns_metrics: node_kubelet::metrics::render_dns_metrics(),
             relay: self.relay.lock().status(),
+            has_link_tunnels: self.link_carrier.has_tunnels(),
             relay_snapshot: None,
         }
     }

@@ -25,7 +25,7 @@ use std::time::Duration;
 use base_net::tasks::TaskGroup;
 use node_client::ApiConnector;
 use node_client::watch::WatchClients;
-use node_dataplane::{DataplaneConfig, DataplaneInputs, ServiceListeners};
+use node_dataplane::{DataplaneConfig, DataplaneInputs, LinkControl, ServiceListeners};
 use node_network::CommandError;
 use node_network::host_ports::{self, HostPortRestorer};
 use node_policy::PolicyEnforcer;
@@ -64,6 +64,7 @@ pub struct NetworkComponents {
     proxy: ServiceProxy,
     enforcer: PolicyEnforcer,
     relay: RelayControl,
+    pub links: LinkControl,
 }
 
 /// The kubelet that runs a node's pods.
@@ -92,6 +93,7 @@ pub async fn start(
 
     let proxy = new_service_proxy(config);
     let relay = RelayControl::default();
+    let links = LinkControl::default();
     let followed = settings.clone();
     let confined = settings.clone();
     let inputs = DataplaneInputs {
@@ -103,6 +105,7 @@ pub async fn start(
         resolvers: Box::new(move || resolvers.borrow().servers.clone()),
         health_ports: proxy.health_ports(),
         relay: relay.clone(),
+        links: links.clone(),
     };
     let started = node_dataplane::start(dataplane_config(config, address), inputs, tasks).await;
     let ServiceListeners { api: api_listener, dns: dns_listener } = started.map_err(AgentError::Dataplane)?;
@@ -115,6 +118,7 @@ pub async fn start(
         proxy,
         enforcer: PolicyEnforcer::default(),
         relay,
+        links,
     };
     if config.network.policies {
         policies::start(&network, api_listener, dns_listener, tasks);

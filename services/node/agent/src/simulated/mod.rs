@@ -2,7 +2,7 @@
 //!
 //! The node joins and renews its certificates like any other, so a real agent can later continue with its data
 //! directory. `node` maintains the Node object, and `pods` the status of pods. The tunnel refuses each connection with
-//! the reason, which thereby reaches the users of logs, exec, port-forward and webhooks.
+//! the reason, which thereby reaches the users of logs, exec, port-forward and webhooks. Links get it too.
 //!
 //! No command and no field of a [`NodeConfig`] leads here: only `roadstead up` and its provider call this module.
 
@@ -21,8 +21,10 @@ use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::api::{Api, ApiResource, DynamicObject, Patch, PatchParams};
 use node_client::watch::{EventHandler, ObjectEvent, ObjectKey, run_watch};
 use node_client::{ApiConnector, RotatingIdentity};
+use node_links::{CarrierConfig, LinkCarrier};
 use serde_json::{Value, json};
 use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
 use crate::config::{AgentError, NodeConfig};
@@ -85,6 +87,13 @@ pub fn start(
             tokio::time::sleep(RETRY_DELAY).await;
         }
 
+        let carrier = CarrierConfig {
+            node_name: node.config.name.clone(),
+            connector: connector.clone(),
+            state_dir: None,
+            pods: None,
+        };
+        tasks.spawn(LinkCarrier::default().run(carrier, CancellationToken::new()));
         start_tunnel(&node, connector, tasks);
         tasks.spawn(node.clone().maintain_node());
         tasks.spawn(node.maintain_pods(pods));

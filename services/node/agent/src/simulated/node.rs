@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use api_helpers::links::CARRIER_ANNOTATION;
 use api_machinery::json::items;
 use base_clock::{rfc3339, rfc3339_micro};
 use jiff::Timestamp;
@@ -40,6 +41,7 @@ impl SimulatedNode {
             "roadstead.dev/follows-cluster-version": pinned_version.is_none().to_string(),
             // A simulated pod opens no connections.
             CONFINES_PODS: "true",
+            CARRIER_ANNOTATION: "true",
         });
         let node = json!({
             "apiVersion": "v1",
@@ -56,6 +58,12 @@ impl SimulatedNode {
         };
         let patch = Patch::Strategic(json!({"status": self.status(&version)}));
         let node = nodes.patch_status(name, &PatchParams::default(), &patch).await?;
+
+        // An earlier release may have created the Node.
+        if !node.annotations().contains_key(CARRIER_ANNOTATION) {
+            let patch = Patch::Merge(json!({"metadata": {"annotations": {CARRIER_ANNOTATION: "true"}}}));
+            nodes.patch(name, &PatchParams::default(), &patch).await?;
+        }
         self.renew_lease(&node).await
     }
 
