@@ -85,7 +85,7 @@ fn distant_pair(round_trip: Duration) -> (DuplexStream, DuplexStream) {
 
 /// yamux sizes its windows by the system's clock, so this test cannot pause time.
 #[tokio::test]
-#[ignore = "measures real time; run `cargo xtask test --long`"]
+#[ignore = "slow; run `cargo xtask test --long`"]
 async fn a_download_reaches_25_megabytes_per_second_at_30_milliseconds() {
     const DOWNLOAD_BYTES: u64 = 200_000_000;
     let (edge_io, node_io) = distant_pair(Duration::from_millis(30));

@@ -132,7 +132,8 @@ impl NetnsHost {
     }
 
     /// Sends a request to `10.0.0.1:80`, `10.0.0.1:80 from 10.0.0.9` (with a fixed source address), `udp 10.0.0.1:53`,
-    /// or `udp 10.0.0.1:53 from 4000` (with a fixed source port). Returns the response, `refused` or `dropped`.
+    /// or `udp 10.0.0.1:53 from 4000` (with a fixed source port).
+    /// Returns the response, `refused` or `dropped`.
     pub fn request(&self, target: &str, timeout: Duration) -> String {
         let response = self.enter(|| match target.strip_prefix("udp ") {
             None => match target.split_once(" from ") {
