@@ -232,7 +232,10 @@ fn roles_are_set_up_and_run_as_services() -> Result<()> {
     wait_until("the cell has written a backup", || {
         machine.ok("cluster kubeconfig blue --org acme --at latest").is_ok()
     })?;
-    ensure!(machine.status_contains("all cells and gateways"), "the status does not show the confinement");
+    ensure!(
+        machine.status_contains("all cells, gateways and edges"),
+        "the status does not show the confinement"
+    );
 
     // A stopping gateway fails its health check, but serves during the delay. A second signal ends that.
     ensure!(is_ready(9442)?, "the gateway is not ready");

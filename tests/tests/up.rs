@@ -238,6 +238,37 @@ fn corrupt_files_and_restart(fleet: &mut TestFleet) -> Result<()> {
 
 #[test]
 #[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
+fn links_keep_their_port_while_it_is_free() -> Result<()> {
+    let mut fleet = TestFleet::start(FleetOptions { demo: false, ..FleetOptions::default() })?;
+    let origin = |fleet: &TestFleet| -> Result<String> {
+        let status: serde_json::Value = serde_json::from_str(&fleet.cli("fleet status -o json")?)?;
+        Ok(status["link_origin"].as_str().context("the fleet has no origin for links")?.to_owned())
+    };
+    let first = fleet.links_address()?;
+    let first_origin = origin(&fleet)?;
+    ensure!(first_origin == format!("http://links.localhost:{}", first.port()), "{first_origin}");
+
+    fleet.kill()?;
+    fleet.restart()?;
+    ensure!(origin(&fleet)? == first_origin, "the links have moved");
+    std::net::TcpStream::connect(first)?;
+
+    fleet.stop()?;
+    let _taken = std::net::TcpListener::bind(first)?;
+    fleet.restart()?;
+    ensure!(origin(&fleet)? != first_origin && fleet.startup_output.concat().contains("links move to port"));
+    std::net::TcpStream::connect(fleet.links_address()?)?;
+
+    // The fleet's own edge leaves when the operator brings others.
+    fleet.stop()?;
+    fleet.add_args(&["--link-origin", "https://apps.example.test"]);
+    fleet.restart()?;
+    ensure!(fleet.children("edge")?.is_empty() && !fleet.cli("fleet members")?.contains("edge"));
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
 fn ctrl_c_stops_the_fleet_without_a_warning() -> Result<()> {
     let data = tempfile::tempdir()?;
     let (output, terminal) = std::io::pipe()?;

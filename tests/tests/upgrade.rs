@@ -83,6 +83,20 @@ fn an_old_data_directory_of_the_newest_format_is_served() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run `cargo xtask test --system`"]
+fn an_old_data_directory_gets_an_edge_only_when_it_is_finalized() -> Result<()> {
+    let fleet = start_old_fleet(NEWEST_FIXTURE)?;
+    let config = std::fs::read_to_string(fleet.data().join("manager.yaml"))?;
+    ensure!(!config.contains("linkOrigin"), "release 0.2.0 could not read manager.yaml");
+    ensure!(!fleet.cli("fleet members")?.contains("edge"), "release 0.2.0 could not read the members");
+
+    let wait = Wait::up_to(TIMEOUT).every_ms(200);
+    wait.blocking_until_ok("the upgrade is finalized", || fleet.cli("fleet finalize --yes"))?;
+    let connect = || Ok(std::net::TcpStream::connect(fleet.links_address()?)?);
+    fleet.with_diagnostics(wait.blocking_until_ok("the edge listens", connect).map(drop))
+}
+
+#[test]
 #[ignore = "needs PostgreSQL; run `cargo xtask test --system`"]
 fn an_old_bucket_brings_back_the_whole_fleet() -> Result<()> {
     recover_from_bucket(OLDEST_FIXTURE, check_contents)

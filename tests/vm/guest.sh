@@ -61,7 +61,7 @@ check_confined() {
     filters() { sed -n 's/^Seccomp_filters:[[:space:]]*//p' "$@" | sort -u; }
     pid=$(systemctl show --value -p MainPID "$1")
     [ "$(filters /proc/"$pid"/task/*/status)" = "$(filters "/proc/$pid/status")" ]
-    expect 'all cells and gateways' sh -c 'roadstead fleet status || true'
+    expect 'all cells, gateways and edges' sh -c 'roadstead fleet status || true'
 }
 
 # Needs the Service `web`.

@@ -8,9 +8,11 @@ use dev_testkit::Kubectl;
 use super::{CHART, PRODUCTION_VALUES, TIMEOUT, create_restricted_namespace, helm};
 use crate::transfer::stock::StockControlPlane;
 
-/// Adds a shard and a provider to the values for production.
+/// Adds a shard, a provider and two edges to the values for production.
 const EVERYTHING: &str = "--set=shards.public.backupSecret=public,backup.managerExistingSecret=managers,\
-    providers.aws.type=aws,providers.aws.settings.region=eu-west-1";
+    providers.aws.type=aws,providers.aws.settings.region=eu-west-1,\
+    clusters.linkOrigin=https://apps.example.net,edge.tlsSecret=links,\
+    edge.instances[0].nodeAddress=edge-0.example.com:7444,edge.instances[1].nodeAddress=192.0.2.7:443";
 
 fn render(home: &Path, values: &[&str]) -> Result<String> {
     helm(home, Path::new("/dev/null"), &[&["template", "fleet", CHART], values].concat())
@@ -48,12 +50,42 @@ fn the_chart_renders_the_same_each_time_and_explains_wrong_values() -> Result<()
         ("shards.public.backupSecret=same,backup.managerExistingSecret=same", "a backup Secret of their own"),
         ("providers.gcp.type=gcp", "/providers/gcp"),
         ("manager.url=http://api.example.com", "/manager/url"),
+        ("clusters.linkOrigin=https://apps.example.net", "links need all of"),
+        ("edge.instances[0].nodeAddress=edge-0.example.com", "/edge/instances/0/nodeAddress"),
         ("networkPolicy.monitoringPeers=null", "Prometheus could not reach"),
     ] {
         let outcome = render(home.path(), &[PRODUCTION_VALUES, &format!("--set={values}")]);
         let error = outcome.err().with_context(|| format!("{values} is accepted"))?.to_string();
         ensure!(error.contains(expected), "{values}: {error}");
     }
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs Helm; run `cargo xtask test --system`"]
+fn edges_are_optional_and_each_has_its_own_address_for_nodes() -> Result<()> {
+    let home = tempfile::tempdir()?;
+    let without = render(home.path(), &[PRODUCTION_VALUES])?;
+    ensure!(
+        !without.contains("linkOrigin") && !without.contains("fleet-edge-pods"),
+        "edges are on by default"
+    );
+
+    let manifests = render(home.path(), &[PRODUCTION_VALUES, EVERYTHING])?;
+    for expected in [
+        "linkOrigin: https://apps.example.net",
+        "secretName: links",
+        "roadstead.dev/fleet-edge-0.yaml",
+        "advertise: edge-0.example.com:7444",
+        "advertise: 192.0.2.7:443",
+        "statefulset.kubernetes.io/pod-name: fleet-edge-1",
+    ] {
+        ensure!(manifests.contains(expected), "the manifests lack {expected}");
+    }
+
+    let same_address = "--set=edge.instances[1].nodeAddress=edge-0.example.com:7444";
+    let error = render(home.path(), &[PRODUCTION_VALUES, EVERYTHING, same_address]).err();
+    ensure!(format!("{error:?}").contains("a nodeAddress of its own"), "{error:?}");
     Ok(())
 }
 
@@ -93,7 +125,7 @@ fn a_stock_api_server_admits_every_pod_as_restricted() -> Result<()> {
     }
 
     let pods = "small-manager-0 small-cell-0 small-gateway-0 small-secrets- large-manager-1 large-cell-2 \
-        large-cell-public-2 large-gateway-1 large-provider-aws-0 large-secrets-";
+        large-cell-public-2 large-gateway-1 large-edge-1 large-provider-aws-0 large-secrets-";
     for pod in pods.split_whitespace() {
         kubectl.wait_for_output("-n fleet get pods -o name", pod, TIMEOUT)?;
     }

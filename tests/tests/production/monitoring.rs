@@ -5,6 +5,8 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
+use base_net::pki::{Ca, CertificateProfile, YEAR};
+use serde_json::json;
 
 use super::ProductionFleet;
 use super::lab::{eventually, machines};
@@ -19,6 +21,47 @@ fn read(path: &str) -> Result<String> {
     Ok(fs::read_to_string(Path::new(REPOSITORY).join(path))?)
 }
 
+/// Returns the metrics of an edge that runs on the workstation for a moment, because the fleet has none.
+fn scrape_temporary_edge(fleet: &ProductionFleet) -> Result<String> {
+    let lab = &fleet.lab;
+    let token = fleet.json("fleet token create --role edge")?;
+    let dns_names = vec!["*.apps.example.net".to_owned()];
+    let profile =
+        CertificateProfile { dns_names, server: true, lifetime: YEAR, ..CertificateProfile::default() };
+    let issued = Ca::generate("links")?.issue(&profile)?;
+    let config = json!({
+        "managers": token["managers"],
+        "name": "edge-1",
+        "dataDir": "data",
+        "listen": "127.0.0.1:7443",
+        "tls": {"certFile": "tls.crt", "keyFile": "tls.key"},
+        "nodes": {"listen": "127.0.0.1:7444"},
+        "drainDelay": "0s",
+        "allowPaths": {"read": [lab.path("clock")]},
+    });
+    fs::create_dir(lab.path("edge"))?;
+    fs::write(lab.path("edge/tls.crt"), &issued.cert_pem)?;
+    fs::write(lab.path("edge/tls.key"), &issued.key_pem)?;
+    fs::write(lab.path("edge/edge.yaml"), config.to_string())?;
+
+    // The JSON strings keep their quotes in the shell.
+    let credentials = format!("--token {} --ca-hash {}", token["token"], token["ca_hash"]);
+    lab.run(&format!(
+        "roadstead edge join --config edge/edge.yaml {credentials}
+         roadstead edge run --config edge/edge.yaml >edge-1.log 2>&1 </dev/null &"
+    ))?;
+    let metrics = eventually(|| {
+        let text = lab.run("curl --silent --fail http://127.0.0.1:9444/metrics")?;
+        ensure!(text.contains("\nroadstead_edge_manager_connected 1"), "{text}");
+        Ok(text)
+    });
+
+    // A removed member exits by itself.
+    lab.run("roadstead fleet remove edge edge-1 --yes")?;
+    eventually(|| lab.run("flock --nonblock edge/data/lock true"))?;
+    metrics
+}
+
 pub fn metrics_match_the_alerts_and_the_reference(fleet: &mut ProductionFleet) -> Result<()> {
     let lab = &fleet.lab;
     let promtool = dev_testkit::tool("prometheus", "promtool")?;
@@ -27,8 +70,7 @@ pub fn metrics_match_the_alerts_and_the_reference(fleet: &mut ProductionFleet) -
         promtool.display()
     ))?;
 
-    // The type, roles and description of each metric.
-    let mut metrics: BTreeMap<String, (String, Vec<&str>, String)> = BTreeMap::new();
+    let mut scraped = Vec::new();
     for (role, port) in [("manager", 9440), ("cell", 9441), ("gateway", 9442)] {
         let get = |machine: &str, path: &str| {
             lab.run(&format!("curl --silent --fail http://{machine}.internal:{port}/{path}"))
@@ -45,6 +87,13 @@ pub fn metrics_match_the_alerts_and_the_reference(fleet: &mut ProductionFleet) -
                 .find(is_complete)
                 .context("no cluster is ranked")
         })?;
+        scraped.push((role, text));
+    }
+    scraped.push(("edge", scrape_temporary_edge(fleet)?));
+
+    // The type, roles and description of each metric.
+    let mut metrics: BTreeMap<String, (String, Vec<&str>, String)> = BTreeMap::new();
+    for (role, text) in scraped {
         fs::write(lab.path(&format!("{role}.prom")), format!("{text}\n"))?;
         lab.run(&format!("{} check metrics < {role}.prom", promtool.display()))?;
         for line in text.lines().filter_map(|line| line.strip_prefix("# ")) {

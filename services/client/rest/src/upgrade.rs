@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use base_ids::Slug;
 use fleet_model::fleet::{FleetMember, FleetRole};
+use fleet_model::health::EdgeFaultKind;
 use fleet_model::release_check::ReleaseCheck;
 use fleet_model::status::FleetStatus;
 use fleet_model::upgrade::{
@@ -225,6 +226,16 @@ impl RollingUpgrade {
                 return Ok(Err(format!("{} (--observe 0s skips this check)", summarize(&messages))));
             }
         }
+        // The other edges must serve while this one restarts.
+        if member.role == FleetRole::Edge && !self.rollback && problems.is_empty() {
+            let mut faults = fleet.status().await?.edge_faults;
+            faults.retain(|fault| {
+                fault.name != member.name && fault.kind != EdgeFaultKind::CertificateExpiring
+            });
+            if let Some(fault) = faults.first() {
+                return Ok(Err(fault.to_string()));
+            }
+        }
         // A rollback exists to bring such a member back.
         let is_repair = self.rollback && is_down;
         if !problems.is_empty() && !is_repair {
@@ -348,6 +359,7 @@ mod tests {
 
     use base_ids::FleetMemberId;
     use fleet_model::Problem;
+    use fleet_model::health::EdgeFault;
     use fleet_model::probes::{CellProbes, ProbeFailure};
     use serde_json::json;
 
@@ -362,6 +374,7 @@ mod tests {
         /// Number of requests that fail before the manager responds again.
         failures: Cell<u32>,
         probe_failures: Vec<ProbeFailure>,
+        edge_faults: Vec<EdgeFault>,
         started: Instant,
     }
 
@@ -385,7 +398,7 @@ mod tests {
         }
 
         async fn status(&self) -> Result<FleetStatus, ClientError> {
-            let mut status = FleetStatus::default();
+            let mut status = FleetStatus { edge_faults: self.edge_faults.clone(), ..FleetStatus::default() };
             for cell in self.members.borrow().iter().filter(|member| member.role == FleetRole::Cell) {
                 let is_restarting =
                     cell.build.version == "slow-start" && self.started.elapsed().as_secs() < 10;
@@ -422,6 +435,7 @@ mod tests {
                 check: RefCell::default(),
                 failures: Cell::new(0),
                 probe_failures: Vec::new(),
+                edge_faults: Vec::new(),
                 started: Instant::now(),
             }
         }
@@ -533,6 +547,29 @@ mod tests {
 
             let actual = upgrade.check_before(&fleet, &member("manager", "m")).await.unwrap();
             assert_eq!(actual.err().as_deref(), expected);
+        }
+    }
+
+    #[tokio::test]
+    async fn an_edge_restarts_only_while_the_others_serve() {
+        for (name, kind, expected) in [
+            ("b", EdgeFaultKind::NotFollowing, Some("edge b: fault")),
+            ("b", EdgeFaultKind::CertificateInvalid, Some("edge b: fault")),
+            ("b", EdgeFaultKind::CertificateExpiring, None),
+            ("a", EdgeFaultKind::NotFollowing, None),
+        ] {
+            let fault = EdgeFault { name: name.parse().unwrap(), kind, message: "fault".to_owned() };
+            let fleet = FakeFleet { edge_faults: vec![fault], ..FakeFleet::new() };
+            let upgrade = RollingUpgrade {
+                version: "2".to_owned(),
+                rollback: false,
+                timeout: Duration::ZERO,
+                max_unavailable: 0,
+                observation_time: OBSERVATION_TIME,
+            };
+
+            let actual = upgrade.check_before(&fleet, &member("edge", "a")).await.unwrap();
+            assert_eq!(actual.err().as_deref(), expected, "{name} {kind:?}");
         }
     }
 

@@ -7,8 +7,10 @@ use std::sync::LazyLock;
 use regex::Regex;
 
 /// Each pattern matches a secret. Its group `keep`, if it has one, matches the text before the secret.
-const PATTERNS: [&str; 7] = [
+const PATTERNS: [&str; 8] = [
     r"(?s)-----BEGIN [A-Z ]*PRIVATE KEY-----.*?(?:-----END [A-Z ]*PRIVATE KEY-----|\z)",
+    // The tokens and cookies of links.
+    r"\brsl_[\w-]+\.[\w-]+",
     // API tokens, sessions, invitations and enrollment tokens.
     r"\brs[a-z]?_[0-9a-f]+_[0-9A-Za-z]+",
     // Kubernetes bootstrap tokens.
@@ -40,6 +42,7 @@ mod tests {
             ("a -----BEGIN PRIVATE KEY-----\nAAAA\n-----END PRIVATE KEY----- b", "a REDACTED b"),
             ("a -----BEGIN EC PRIVATE KEY-----\nAAAA", "a REDACTED"),
             ("token rs_0123456789abcdef_00ff00ff was refused", "token REDACTED was refused"),
+            ("session=rsl_01938f5e-7c1a-7c3b-9d1f-2b7e5a9c4d10.q-7_Zx; a=b", "session=REDACTED; a=b"),
             ("--token abcdef.0123456789abcdef", "--token REDACTED"),
             ("eyJhbGci.eyJzdWIi.c2ln-_x", "REDACTED"),
             ("postgres://app:hunter2@db/fleet", "postgres://app:REDACTED@db/fleet"),

@@ -3,6 +3,7 @@
 //! Not here: collecting the reports (`manager-lifecycle`), and the other problems of a fleet (`status`).
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 
 use base_ids::Slug;
 use serde::{Deserialize, Serialize};
@@ -39,6 +40,54 @@ pub struct HealthReport {
     pub replicas_not_serving: u32,
     /// True for a gateway that has routes, but reaches none of their cells.
     pub isolated: bool,
+}
+
+/// A fault of an edge.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct EdgeFault {
+    /// The name of the edge.
+    #[schema(value_type = String)]
+    pub name: Slug,
+    pub kind: EdgeFaultKind,
+    pub message: String,
+}
+
+/// The kind of an edge's fault.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum EdgeFaultKind {
+    /// The edge does not confirm the changes of links and sessions.
+    NotFollowing,
+    /// Browsers refuse its wildcard certificate.
+    CertificateInvalid,
+    CertificateExpiring,
+}
+
+impl EdgeFaultKind {
+    pub const ALL: [EdgeFaultKind; 3] =
+        [EdgeFaultKind::NotFollowing, EdgeFaultKind::CertificateInvalid, EdgeFaultKind::CertificateExpiring];
+
+    pub fn as_str(self) -> &'static str {
+        match self {
+            EdgeFaultKind::NotFollowing => "not_following",
+            EdgeFaultKind::CertificateInvalid => "certificate_invalid",
+            EdgeFaultKind::CertificateExpiring => "certificate_expiring",
+        }
+    }
+
+    fn alert(self) -> &'static str {
+        match self {
+            EdgeFaultKind::NotFollowing => "EdgeNotFollowing",
+            EdgeFaultKind::CertificateInvalid => "EdgeCertificateInvalid",
+            EdgeFaultKind::CertificateExpiring => "EdgeCertificateExpiring",
+        }
+    }
+}
+
+impl fmt::Display for EdgeFault {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "edge {}: {}", self.name, self.message)
+    }
 }
 
 /// One unhealthy link, or all of those between two zones.
@@ -137,6 +186,8 @@ impl FleetStatus {
                 problems.push(("ReplicasNotServing", message));
             }
         }
+
+        problems.extend(self.edge_faults.iter().map(|fault| (fault.kind.alert(), fault.to_string())));
 
         for link in self.link_problems() {
             problems.push((if link.is_down { "LinkDown" } else { "LinkDegraded" }, link.message));

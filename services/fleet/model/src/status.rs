@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::fleet::{CellResources, FleetMember, FleetRole};
-use crate::health::HealthReport;
+use crate::health::{EdgeFault, HealthReport};
 use crate::isolation::{IsolationStatus, QuarantinedCluster};
 use crate::probes::ProbeStatus;
 use crate::safeguards::{Brake, FindingRemedy, SafeguardFinding, SafeguardStatus};
@@ -38,6 +38,12 @@ pub struct FleetStatus {
     /// The members that report a broken link, a stalled disk or replicas that do not serve.
     #[serde(default)]
     pub reports: Vec<HealthReport>,
+    /// The origin below which links live. Absent if the fleet offers no links.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub link_origin: Option<String>,
+    /// The faults of the edges.
+    #[serde(default)]
+    pub edge_faults: Vec<EdgeFault>,
     /// True for a fleet that was recovered from another one's backups as an exercise.
     #[serde(default)]
     pub is_drill: bool,
@@ -324,12 +330,14 @@ impl FleetStatus {
         problems
     }
 
-    /// Returns each part without which clusters cannot run, be reached or be recovered, and true if it is missing.
-    pub fn missing_parts(&self) -> [(&'static str, bool); 3] {
+    /// Returns each part without which clusters cannot run, be reached or be recovered, or links cannot be opened, and
+    /// true if it is missing.
+    pub fn missing_parts(&self) -> [(&'static str, bool); 4] {
         let lacks = |role| !self.members.iter().any(|member| member.role == role && !member.dedicated);
         [
             ("cell", lacks(FleetRole::Cell)),
             ("gateway", lacks(FleetRole::Gateway)),
+            ("edge", self.link_origin.is_some() && lacks(FleetRole::Edge)),
             ("backup store", self.backup_store.is_none()),
         ]
     }
@@ -392,6 +400,7 @@ mod tests {
     use base_ids::FleetMemberId;
 
     use super::*;
+    use crate::health::EdgeFaultKind;
     use crate::version::BuildVersion;
 
     const NOW: Timestamp = Timestamp::UNIX_EPOCH;
@@ -490,8 +499,16 @@ mod tests {
             status.cells[0].stats.as_mut().unwrap()
         }
 
+        fn add_edge_fault(status: &mut FleetStatus, kind: EdgeFaultKind) {
+            status.edge_faults.push(EdgeFault { name: "a".parse().unwrap(), kind, message: String::new() });
+        }
+
         type Change = fn(&mut FleetStatus);
-        let cases: [(&str, Change); 22] = [
+        let cases: [(&str, Change); 26] = [
+            ("FleetIncomplete", |status| status.link_origin = Some("https://apps.example.net".to_owned())),
+            ("EdgeNotFollowing", |status| add_edge_fault(status, EdgeFaultKind::NotFollowing)),
+            ("EdgeCertificateInvalid", |status| add_edge_fault(status, EdgeFaultKind::CertificateInvalid)),
+            ("EdgeCertificateExpiring", |status| add_edge_fault(status, EdgeFaultKind::CertificateExpiring)),
             ("FleetIncomplete", |status| status.backup_store = None),
             ("FleetIncomplete", |status| status.members.retain(|member| member.role != FleetRole::Gateway)),
             ("FleetIncomplete", |status| status.members.retain(|member| member.role != FleetRole::Cell)),

@@ -325,11 +325,12 @@ pub(crate) async fn run_edge(args: &RunOptions) -> Result<()> {
         limits: EdgeLimits::for_file_limit(process.file_limit),
     };
 
-    spawn_heartbeats(&member, settings, &process.tasks);
     let edge = tokio::select! {
         edge = fleet_edge::start(config, member.link(), &process.tasks) => edge?,
         () = process.signals.recv() => return Ok(()),
     };
+    // No probe passes through an edge, so an upgrade relies on its heartbeat to show that the new version has started.
+    spawn_heartbeats(&member, settings, &process.tasks);
     edge.register_metrics(&process.admin);
     edge.register_readiness_check(&process.admin);
     process.report_ready(&())?;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use base_admin::{AdminServer, Histogram, MetricSet};
 use fleet_model::fleet::FleetRole;
-use fleet_model::health::HealthReport;
+use fleet_model::health::{EdgeFaultKind, HealthReport};
 use fleet_model::safeguards::SafeguardFinding;
 use fleet_model::status::{CellStatus, FleetStatus};
 use futures::future::BoxFuture;
@@ -240,6 +240,14 @@ fn add_health_metrics(metrics: &mut MetricSet, status: &FleetStatus) {
     let help = "Links between two members or two zones that are down, or that are unstable or slow";
     metrics.gauge_family("roadstead_fleet_unhealthy_links", help, links.chain(placeholders));
 
+    let faults = status.edge_faults.iter().map(|fault| {
+        (vec![("kind", fault.kind.as_str().to_owned()), ("name", fault.name.to_string())], true)
+    });
+    let placeholders = EdgeFaultKind::ALL.map(|kind| (vec![("kind", kind.as_str().to_owned())], false));
+    let help =
+        "1 if the edge does not follow the link table, or if its certificate is invalid or expires soon";
+    metrics.gauge_family("roadstead_fleet_edge_fault", help, faults.chain(placeholders));
+
     let help = "Cells that some managers reach and others do not";
     metrics.gauge("roadstead_fleet_disputed_cells", help, status.disputed_cells().len());
 }
@@ -255,7 +263,7 @@ fn add_fleet_metrics(metrics: &mut MetricSet, status: &FleetStatus) {
     });
 
     metrics.gauge_family(&name("member_online"), "1 if the member sends heartbeats", members);
-    let help = "1 if the fleet has no cell, no gateway or no backup store";
+    let help = "1 if the fleet has no cell, no gateway, no backup store, or no edge for its links";
     metrics.labeled_gauge(&name("part_missing"), help, "part", status.missing_parts());
     let unconfined = status.members.iter().filter(|member| member.unconfined).count();
     let help = "Cells, gateways and edges whose kernel lacks Landlock or seccomp";

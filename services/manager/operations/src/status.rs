@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use base_ids::{CellId, ClusterId, Slug};
 use fleet_model::Cluster;
+use fleet_model::health::{EdgeFault, EdgeFaultKind};
 use fleet_model::safeguards::{FindingRemedy, Safeguard, SafeguardFinding, SafeguardStatus};
 use fleet_model::status::{
     CellStats, CellStatus, ClusterCounts, ClusterLoad, FleetProblem, FleetStatus, HeavyCluster,
@@ -17,6 +18,7 @@ use futures::future::{BoxFuture, join_all};
 use manager_core::fleet_key::{KeyRotation, ROTATION_NAME, RotationStep};
 use manager_db::{CellRow, DbError, DocumentOwner};
 use manager_lifecycle::backup_store::store_check;
+use manager_lifecycle::edges::{self, EdgeProblem};
 use manager_lifecycle::health;
 use manager_lifecycle::observe::{self, ReplicaOutage};
 use manager_recovery::backup_verification;
@@ -75,6 +77,8 @@ pub fn without_cell_stats<'a>(
             problems: Vec::new(),
             format: settings.format,
             reports: health::reports(state, &members, cells),
+            link_origin: settings.link_origin().map(ToString::to_string),
+            edge_faults: edge_faults(state).await?,
             safeguards: Safeguard::ALL
                 .map(|name| SafeguardStatus { name, mode: settings.safeguard_mode(name) })
                 .into(),
@@ -92,6 +96,19 @@ pub fn without_cell_stats<'a>(
             heaviest_clusters: Vec::new(),
         })
     })
+}
+
+async fn edge_faults(state: &OperationsState) -> Result<Vec<EdgeFault>, DbError> {
+    let mut faults = Vec::new();
+    for (edge, problem) in edges::problems(state).await? {
+        let kind = match problem {
+            EdgeProblem::NotFollowing => EdgeFaultKind::NotFollowing,
+            EdgeProblem::CertificateInvalid(_) => EdgeFaultKind::CertificateInvalid,
+            EdgeProblem::CertificateExpiring(_) => EdgeFaultKind::CertificateExpiring,
+        };
+        faults.push(EdgeFault { name: edge.name, kind, message: problem.to_string() });
+    }
+    Ok(faults)
 }
 
 /// The progress of the changes that an operator starts and that the managers finish in the background.

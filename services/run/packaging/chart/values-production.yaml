@@ -15,6 +15,7 @@ backup:
 
 clusters:
   domain: k8s.example.com
+  #linkOrigin: https://apps.example.net
 
 manager:
   replicas: 2
@@ -25,6 +26,14 @@ manager:
 gateway:
   replicas: 2
   service: { type: LoadBalancer, port: 443, externalTrafficPolicy: Local }
+
+#edge:
+#  tlsSecret: roadstead-links
+#  service: { type: LoadBalancer, externalTrafficPolicy: Local }
+#  nodeService: { type: LoadBalancer }
+#  instances:
+#    - nodeAddress: edge-0.example.com:7444
+#    - nodeAddress: edge-1.example.com:7444
 
 cell:
   replicas: 3

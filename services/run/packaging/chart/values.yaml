@@ -45,6 +45,8 @@ backup:
 clusters:
   domain: ""
   gatewayAddresses: ["127.0.0.1:6443"]
+  # The origin of links, such as https://apps.example.net, whose wildcard record points at the edges' Service.
+  linkOrigin: ""
 
 # Each of the following roles also takes `nodeSelector`, `tolerations`, `priorityClassName`, `serviceAccountAnnotations`
 # and `env`. Its `config` has further settings for the role's configuration file.
@@ -69,6 +71,24 @@ gateway:
   resources:
     requests: { cpu: 100m, memory: 64Mi }
     limits: { memory: 512Mi }
+  config: {}
+
+# The edges, which serve links. They need `clusters.linkOrigin`, and a fleet whose upgrade is finalized.
+edge:
+  # One entry for each edge, such as { nodeAddress: "edge-0.example.com:7444", annotations: {} }. Nodes connect to that
+  # address, so it must lead to the edge's own Service, RELEASE-edge-0-nodes, which gets the annotations. After you have
+  # removed the last entry, remove its edge from the fleet, and delete its volume.
+  instances: []
+  # A Secret of the type kubernetes.io/tls with the wildcard certificate. The edges follow its changes.
+  tlsSecret: ""
+  # The Service for visitors.
+  service: { type: ClusterIP, port: 443, annotations: {} }
+  # The Services for nodes. Each has the port of its `nodeAddress`, which is also the node port of the type NodePort.
+  nodeService: { type: ClusterIP, annotations: {} }
+  storage: { size: 1Gi, storageClass: "" }
+  resources:
+    requests: { cpu: 250m, memory: 256Mi }
+    limits: { memory: 2Gi }
   config: {}
 
 # The cells of the default shard. Drain and remove a cell before you lower `replicas`.

@@ -58,6 +58,27 @@ groups:
         annotations:
           summary: A gateway reaches no cell.
           runbook: docs/operations/runbook.md#roadsteadgatewayisolated
+      - alert: RoadsteadEdgeNotFollowing
+        expr: 'max by (name) (roadstead_fleet_edge_fault{kind="not_following"}) > 0'
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: An edge is down, or misses new links and revocations.
+          runbook: docs/operations/runbook.md#roadsteadedgenotfollowing
+      - alert: RoadsteadEdgeCertificateInvalid
+        expr: 'max by (name) (roadstead_fleet_edge_fault{kind="certificate_invalid"}) > 0'
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: Browsers refuse an edge's certificate for links.
+          runbook: docs/operations/runbook.md#roadsteadedgecertificateinvalid
+      - alert: RoadsteadEdgeCertificateExpiring
+        expr: 'max by (name) (roadstead_fleet_edge_fault{kind="certificate_expiring"}) > 0'
+        for: 30m
+        labels: { severity: warning }
+        annotations:
+          summary: An edge's certificate for links expires in less than 10 days.
+          runbook: docs/operations/runbook.md#roadsteadedgecertificateexpiring
       - alert: RoadsteadDiskStalled
         expr: 'max by (role, name) (roadstead_fleet_disk_stalled_seconds) > 0 or (roadstead_cell_disk_stalled_seconds > 0 unless on () roadstead_fleet_disk_stalled_seconds)'
         for: 1m
@@ -259,7 +280,7 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: A gateway or cell uses more than 80 % of its connections.
+          summary: A gateway, edge or cell uses more than 80 % of its connections.
           runbook: docs/operations/runbook.md#roadsteadconnectionsnearlimit
       - alert: RoadsteadHighErrorRate
         expr: 'sum without (class) (rate(roadstead_cell_requests_total{class="5xx"}[5m])) / sum without (class) (rate(roadstead_cell_requests_total[5m])) > 0.05'

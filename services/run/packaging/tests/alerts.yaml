@@ -130,6 +130,57 @@ tests:
       - expr: count(ALERTS{alertname="RoadsteadGatewayIsolated",alertstate="firing"})
         eval_time: 1h
         exp_samples: []
+  - name: RoadsteadEdgeNotFollowing fires
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_fleet_edge_fault{kind="not_following",name="a"}', values: '1x70' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadEdgeNotFollowing",alertstate="firing",name="a"})
+        eval_time: 1h
+        exp_samples: [{ value: 1 }]
+  - name: RoadsteadEdgeNotFollowing stays quiet
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_fleet_edge_fault{kind="not_following"}', values: '0x70' }
+      - { series: 'roadstead_fleet_edge_fault{kind="certificate_invalid",name="a"}', values: '1x70' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadEdgeNotFollowing",alertstate="firing"})
+        eval_time: 1h
+        exp_samples: []
+  - name: RoadsteadEdgeCertificateInvalid fires
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_fleet_edge_fault{kind="certificate_invalid",name="a"}', values: '1x70' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadEdgeCertificateInvalid",alertstate="firing",name="a"})
+        eval_time: 1h
+        exp_samples: [{ value: 1 }]
+  - name: RoadsteadEdgeCertificateInvalid stays quiet
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_fleet_edge_fault{kind="certificate_invalid"}', values: '0x70' }
+      - { series: 'roadstead_fleet_edge_fault{kind="certificate_expiring",name="a"}', values: '1x70' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadEdgeCertificateInvalid",alertstate="firing"})
+        eval_time: 1h
+        exp_samples: []
+  - name: RoadsteadEdgeCertificateExpiring fires
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_fleet_edge_fault{kind="certificate_expiring",name="a"}', values: '1x70' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadEdgeCertificateExpiring",alertstate="firing",name="a"})
+        eval_time: 1h
+        exp_samples: [{ value: 1 }]
+  - name: RoadsteadEdgeCertificateExpiring stays quiet
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_fleet_edge_fault{kind="certificate_expiring"}', values: '0x70' }
+      - { series: 'roadstead_fleet_edge_fault{kind="not_following",name="a"}', values: '1x70' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadEdgeCertificateExpiring",alertstate="firing"})
+        eval_time: 1h
+        exp_samples: []
   - name: RoadsteadDiskStalled fires
     interval: 1m
     input_series:

@@ -117,7 +117,7 @@ fn describe_confinement(members: &[FleetMember]) -> String {
     let unconfined = members.iter().filter(|member| member.unconfined);
     let names: Vec<String> = unconfined.map(|member| format!("{} {}", member.role, member.name)).collect();
     match names.is_empty() {
-        true => "all cells and gateways".to_owned(),
+        true => "all cells, gateways and edges".to_owned(),
         false => format!("incomplete on {}, because the kernel lacks Landlock or seccomp", names.join(", ")),
     }
 }

@@ -206,6 +206,33 @@ async fn authorization_of_every_method_and_every_caller() {
     harness.stop().await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_edge_joins_only_after_the_upgrade_is_finalized() {
+    let dir = tempfile::tempdir().unwrap();
+    let harness = Harness::start(sqlite(&dir, "manager.db")).await;
+    let state = &harness.manager.state;
+    let format = state.settings().format;
+    let mut machine = Machine::new(&harness, FleetRole::Edge, "edge-1").await;
+    machine.options.report.rpc_address = None;
+    machine.options.report.api_address = Some("edge-1.invalid:7444".parse().unwrap());
+
+    state.db.run(sql("UPDATE fleet_settings SET data_format = 3")).await.unwrap();
+    settings::reload(state).await.unwrap();
+    let request = json!({"role": "edge", "zone": "b"});
+    harness.send(&harness.operator_token().await, "POST", TOKENS, Some(request)).await.expect_status(409);
+    assert_refused(machine.join().await, "roadstead fleet finalize");
+
+    // Only nodes use the edge's address, so the manager need not resolve it.
+    members::set_format(state, format).await.unwrap();
+    let member = machine.join().await.unwrap();
+    machine.heartbeat(&member).await;
+    let listed = members::list(state).await.unwrap();
+    let edge = listed.iter().find(|listed| listed.id == member.id()).unwrap();
+    assert_eq!((edge.role, edge.address.as_str()), (FleetRole::Edge, "edge-1.invalid:7444"));
+
+    harness.stop().await;
+}
+
 #[test]
 fn a_dedicated_cell_gets_the_credentials_only_without_the_relay() {
     let mut config = Harness::config(DatabaseUrl::Sqlite("unused.db".into()));

@@ -13,6 +13,8 @@ shard-{{ $shard }}: {{ $shardValues.backupSecret | quote }}
 {{- end }}
 {{- else if eq .set.role "cell" }}
 cell-key: {{ .set.values.keySecret | default "" | quote }}
+{{- else if eq .set.role "edge" }}
+tls: {{ .set.values.tlsSecret | quote }}
 {{- else }}
 provider: {{ .set.values.existingSecret | default "" | quote }}
 {{- end }}
@@ -31,10 +33,13 @@ api:
   {{- end }}
 clusters:
   {{- if .Values.clusters.domain }}
-  {{- omit .Values.clusters "gatewayAddresses" | toYaml | nindent 2 }}
+  {{- omit .Values.clusters "gatewayAddresses" "linkOrigin" | toYaml | nindent 2 }}
   port: {{ .Values.gateway.service.port }}
   {{- else }}
-  {{- omit .Values.clusters "domain" | toYaml | nindent 2 }}
+  {{- omit .Values.clusters "domain" "linkOrigin" | toYaml | nindent 2 }}
+  {{- end }}
+  {{- with .Values.clusters.linkOrigin }}
+  linkOrigin: {{ . | quote }}
   {{- end }}
 backup:
   url: {{ .Values.backup.url | default "file:///var/lib/roadstead-backups" | quote }}
@@ -93,6 +98,10 @@ managers:
 {{- end }}
 {{- if eq .set.role "gateway" }}
 listen: ["0.0.0.0:{{ $ports.public }}"]
+{{- else if eq .set.role "edge" }}
+listen: "0.0.0.0:{{ $ports.public }}"
+tls: { certFile: /etc/roadstead-secrets/tls/tls.crt, keyFile: /etc/roadstead-secrets/tls/tls.key }
+nodes: { listen: "0.0.0.0:{{ $ports.nodes }}" }
 {{- else if eq .set.role "provider" }}
 name: {{ .set.provider | quote }}
 command: [/usr/bin/roadstead-cloud-{{ .set.values.type }}, --config, /etc/roadstead/settings.json]
@@ -109,6 +118,11 @@ encryption: { keyFile: /etc/roadstead-secrets/cell-key/cell.key }
 {{- $config := mergeOverwrite (deepCopy (.set.values.config | default dict)) (include "roadstead.chartConfig" . | fromYaml) -}}
 {{ .set.role }}.yaml: |
   {{- toYaml $config | nindent 2 }}
+{{- /* An edge runs with the file that is named after its pod, because each has its own address for nodes. */}}
+{{- range $index, $instance := .set.values.instances }}
+{{ $.root.Release.Name }}-edge-{{ $index }}.yaml: |
+  {{- mergeOverwrite (deepCopy $config) (dict "nodes" (dict "advertise" $instance.nodeAddress)) | toYaml | nindent 2 }}
+{{- end }}
 {{- if eq .set.role "provider" }}
 settings.json: {{ merge (dict "identity_file" "/var/lib/roadstead/data/identity.json") .set.values.settings | toJson | quote }}
 {{- end }}

@@ -54,11 +54,12 @@ resources:
   requests: { storage: {{ .size }} }
 {{- end }}
 
-{{/* The ports of each role. Only `public` is open to clients. */}}
+{{/* The ports of each role. Only `public` and `nodes` are open to clients. */}}
 {{- define "roadstead.ports" -}}
 manager: { public: 8443, rpc: 8444, admin: 9440 }
 cell: { rpc: 7000, api: 7001, admin: 9441 }
 gateway: { public: 6443, admin: 9442 }
+edge: { public: 8443, nodes: 7444, admin: 9444 }
 provider: { rpc: 7443, admin: 9443 }
 {{- end }}
 
@@ -72,6 +73,10 @@ them at a time.
 {{- $sets := dict }}
 {{- range $role := list "manager" "gateway" "cell" }}
 {{- $_ := set $sets (printf "%s-%s" $.Release.Name $role) (dict "role" $role "values" (get $.Values $role)) }}
+{{- end }}
+{{- with (.Values.edge).instances }}
+{{- $values := set (deepCopy $.Values.edge) "replicas" (len .) }}
+{{- $_ := set $sets (printf "%s-edge" $.Release.Name) (dict "role" "edge" "values" $values) }}
 {{- end }}
 {{- range $shard, $values := .Values.shards }}
 {{- $values = mergeOverwrite (deepCopy $.Values.cell) $values }}

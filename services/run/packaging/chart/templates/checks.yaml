@@ -31,6 +31,19 @@
 {{- if not (or .Values.clusters.domain .Values.clusters.gatewayAddresses) }}
 {{- fail "set clusters.domain, or else clusters.gatewayAddresses" }}
 {{- end }}
+{{- $nodeAddresses := list }}
+{{- range (.Values.edge).instances }}
+{{- $nodeAddresses = append $nodeAddresses .nodeAddress }}
+{{- end }}
+{{- if and (or $nodeAddresses .Values.clusters.linkOrigin) (not (and $nodeAddresses .Values.clusters.linkOrigin .Values.edge.tlsSecret)) }}
+{{- fail "links need all of clusters.linkOrigin, edge.instances and edge.tlsSecret" }}
+{{- end }}
+{{- if ne (len $nodeAddresses) (len (uniq $nodeAddresses)) }}
+{{- fail "each edge needs a nodeAddress of its own, because nodes open a tunnel to every edge" }}
+{{- end }}
+{{- if and .Values.zoneLabel (eq (len $nodeAddresses) 1) }}
+{{- fail "edge.instances needs at least 2 entries, so that links survive the loss of a zone" }}
+{{- end }}
 {{- if and .Values.monitoring.enabled .Values.networkPolicy.enabled (not .Values.networkPolicy.monitoringPeers) }}
 {{- fail "Prometheus could not reach the admin ports; list it in networkPolicy.monitoringPeers" }}
 {{- end }}
@@ -48,7 +61,7 @@
 {{- if and $needsOwnKeys (eq $set.role "cell") (not $set.values.keySecret) (not $encryption.kmsPlugin) }}
 {{- fail (printf "%s would keep its key on the volume that the key encrypts; set cell.keySecret %s" $name $unlessExisting) }}
 {{- end }}
-{{- range $key := list "name" "host" "dataDir" "rpc" "admin" "fleet" "managers" "keyFile" "database" "backup" "kubernetes" }}
+{{- range $key := list "name" "host" "dataDir" "rpc" "admin" "fleet" "managers" "keyFile" "database" "backup" "kubernetes" "nodes" }}
 {{- if hasKey ($set.values.config | default dict) $key }}
 {{- fail (printf "the chart decides `%s` in the configuration of %s; remove it from `config`" $key $name) }}
 {{- end }}

@@ -1,9 +1,10 @@
 {{- if .Values.networkPolicy.enabled }}
 {{/* The roles that may connect to each private port. Managers read the other members' clocks at their admin ports. */}}
 {{- $clients := dict
-  "manager" (dict "rpc" (list "manager" "cell" "gateway" "provider"))
+  "manager" (dict "rpc" (list "manager" "cell" "gateway" "edge" "provider"))
   "cell" (dict "rpc" (list "manager" "cell") "api" (list "manager" "gateway"))
   "gateway" (dict)
+  "edge" (dict)
   "provider" (dict "rpc" (list "manager" "cell")) }}
 {{- range $role, $ports := include "roadstead.ports" . | fromYaml }}
 ---
@@ -22,7 +23,7 @@ spec:
   ingress:
     {{- range $port, $number := $ports }}
     - ports: [{ port: {{ $number }} }]
-      {{- if ne $port "public" }}
+      {{- if not (has $port (list "public" "nodes")) }}
       from:
         - podSelector:
             matchLabels: {{- include "roadstead.selector" $ | nindent 14 }}

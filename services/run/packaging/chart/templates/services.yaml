@@ -1,4 +1,5 @@
-{{- range $role := list "manager" "gateway" }}
+{{- $edges := (.Values.edge).instances }}
+{{- range $role := list "manager" "gateway" (empty $edges | ternary "" "edge") | compact }}
 {{- $service := (get $.Values $role).service }}
 ---
 apiVersion: v1
@@ -17,4 +18,33 @@ spec:
     app.kubernetes.io/component: {{ $role }}
   ports:
     - { name: tls, port: {{ $service.port }}, targetPort: public }
+{{- end }}
+{{- range $index, $edge := $edges }}
+{{- $pod := printf "%s-edge-%d" $.Release.Name $index }}
+{{- $service := $.Values.edge.nodeService }}
+{{- $port := regexFind "[0-9]+$" $edge.nodeAddress }}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ $pod }}-nodes
+  namespace: {{ $.Release.Namespace }}
+  labels: {{- include "roadstead.selector" $ | nindent 4 }}
+  {{- with merge (dict) ($edge.annotations | default dict) ($service.annotations | default dict) }}
+  annotations: {{- toYaml . | nindent 4 }}
+  {{- end }}
+spec:
+  {{- omit $service "annotations" | toYaml | nindent 2 }}
+  # An edge needs its tunnels before it gets visitors, and until the last of them has left.
+  publishNotReadyAddresses: true
+  selector:
+    {{- include "roadstead.selector" $ | nindent 4 }}
+    statefulset.kubernetes.io/pod-name: {{ $pod }}
+  ports:
+    - name: tunnels
+      port: {{ $port }}
+      targetPort: nodes
+      {{- if eq $service.type "NodePort" }}
+      nodePort: {{ $port }}
+      {{- end }}
 {{- end }}

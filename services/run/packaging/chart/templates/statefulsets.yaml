@@ -82,7 +82,7 @@ spec:
       serviceAccountName: {{ $name }}
       automountServiceAccountToken: {{ $isManager }}
       enableServiceLinks: false
-      # A gateway drains its connections for up to 35 s.
+      # A gateway or an edge drains its connections for up to 35 s.
       terminationGracePeriodSeconds: 60
       securityContext: {{- include "roadstead.podSecurity" $ | nindent 8 }}
       {{- with $.Values.imagePullSecrets }}
@@ -122,7 +122,9 @@ spec:
       {{ $list }}:
         - name: {{ ternary "prepare" $set.role $isInit }}
           image: {{ $.Values.image | quote }}
-          {{- if not $isInit }}
+          {{- if and (not $isInit) (eq $set.role "edge") }}
+          args: [edge, run, --config=/etc/roadstead/$(POD_NAME).yaml]
+          {{- else if not $isInit }}
           args: [{{ $set.role }}, run]
           {{- else if $isManager }}
           args: [pod, init, --password-file=/etc/roadstead-secrets/admin/password]
