@@ -7,12 +7,11 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use base_ids::ClusterId;
+use base_listen::{CLOSE_GRACE_PERIOD, canonical, set_socket_options};
 use base_mtls::TlsIdentity;
 use base_net::eviction::EvictionTicket;
 use base_net::tls::UNRECOGNIZED_NAME;
 use base_preamble::{CLOSE, cluster_line, proxy_protocol, signed_header};
-use nix::sys::socket::setsockopt;
-use nix::sys::socket::sockopt::{KeepAlive, TcpKeepCount, TcpKeepIdle, TcpKeepInterval};
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
@@ -21,16 +20,9 @@ use tokio_util::sync::CancellationToken;
 
 use crate::addresses::cluster_of;
 use crate::backends::{BackendHealth, BackendUse};
-use crate::drain::CLOSE_GRACE_PERIOD;
 use crate::explain::NOT_TLS_RESPONSE;
 use crate::hello::{self, HelloError};
 use crate::{GatewayState, relay};
-
-/// TCP keep-alive settings: probing starts after the idle time, and the connection closes after three
-/// unanswered probes. The total of two minutes lets it survive a laptop's short sleep.
-const KEEP_ALIVE_IDLE_SECONDS: u32 = 60;
-const KEEP_ALIVE_INTERVAL_SECONDS: u32 = 20;
-const KEEP_ALIVE_PROBES: u32 = 3;
 
 /// Time limit for a client to send its PROXY header, if it needs one, and its ClientHello.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
@@ -148,43 +140,30 @@ impl RoutingError {
 
 pub(crate) async fn accept_all(listener: TcpListener, state: Arc<GatewayState>) {
     loop {
-        match listener.accept().await {
-            Ok((stream, peer)) => {
-                // While this waits, further connections stay in the kernel's backlog.
-                let Some(slot) = state.limits.acquire_slot().await else { return };
-                let mut client_address = canonical(peer);
-                let pending = EvictionTicket::new(&state.limits.pending, client_address.ip());
-                let task_state = state.clone();
-                let tracked = state.connections.token();
+        let (stream, mut client_address) = base_listen::accept(&listener).await;
 
-                // Boxed, because each layer that wraps a future reserves space for it again.
-                state.connection_tasks.spawn(Box::pin(async move {
-                    if let Err(error) = route(stream, &mut client_address, pending, &task_state).await {
-                        if let Some(reason) = error.refusal_reason() {
-                            task_state.refused[reason as usize].fetch_add(1, Ordering::Relaxed);
-                        }
-                        tracing::debug!(
-                            cluster = error.cluster().map(tracing::field::display),
-                            client = %client_address,
-                            error = %base_error::chain(&error),
-                            "failed to route connection"
-                        );
-                    }
-                    drop((slot, tracked));
-                }));
+        // While this waits, further connections stay in the kernel's backlog.
+        let Some(slot) = state.limits.acquire_slot().await else { return };
+        let pending = EvictionTicket::new(&state.limits.pending, client_address.ip());
+        let task_state = state.clone();
+        let tracked = state.connections.token();
+
+        // Boxed, because each layer that wraps a future reserves space for it again.
+        state.connection_tasks.spawn(Box::pin(async move {
+            if let Err(error) = route(stream, &mut client_address, pending, &task_state).await {
+                if let Some(reason) = error.refusal_reason() {
+                    task_state.refused[reason as usize].fetch_add(1, Ordering::Relaxed);
+                }
+                tracing::debug!(
+                    cluster = error.cluster().map(tracing::field::display),
+                    client = %client_address,
+                    error = %base_error::chain(&error),
+                    "failed to route connection"
+                );
             }
-            Err(error) => {
-                // The process is probably out of file descriptors, so an immediate retry would not help.
-                tracing::warn!(error = %base_error::chain(&error), "failed to accept connection");
-                tokio::time::sleep(Duration::from_millis(100)).await;
-            }
-        }
+            drop((slot, tracked));
+        }));
     }
-}
-
-/// Converts an IPv4-mapped address, as a dual-stack socket reports it, to IPv4.
-fn canonical(address: SocketAddr) -> SocketAddr {
-    SocketAddr::new(address.ip().to_canonical(), address.port())
 }
 
 /// Serves a connection until it ends. `client_address` starts as the socket's peer, and is replaced with the
@@ -321,17 +300,6 @@ async fn request_close(identity: &TlsIdentity, cell: SocketAddr, client: SocketA
     let header = signed_header(identity, Some(client), CLOSE)?;
     let request = [header.as_slice(), CLOSE].concat();
     TcpStream::connect(cell).await?.write_all(&request).await
-}
-
-/// Disables Nagle's algorithm and enables TCP keep-alive. Without keep-alive, a peer whose machine went down
-/// would hold its slot forever.
-fn set_socket_options(stream: &TcpStream) -> io::Result<()> {
-    stream.set_nodelay(true)?;
-    setsockopt(stream, KeepAlive, &true)?;
-    setsockopt(stream, TcpKeepIdle, &KEEP_ALIVE_IDLE_SECONDS)?;
-    setsockopt(stream, TcpKeepInterval, &KEEP_ALIVE_INTERVAL_SECONDS)?;
-    setsockopt(stream, TcpKeepCount, &KEEP_ALIVE_PROBES)?;
-    Ok(())
 }
 
 /// Connects to the first cell that accepts.

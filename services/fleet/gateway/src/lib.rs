@@ -12,11 +12,9 @@
 mod addresses;
 mod backends;
 mod connection;
-mod drain;
 mod explain;
 mod hello;
 mod limits;
-mod listen;
 mod managers;
 mod metrics;
 mod probes;
@@ -32,6 +30,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use base_listen::{DrainSchedule, ListenError};
 use base_mtls::TlsIdentity;
 use base_net::tasks::TaskGroup;
 use fleet_member::FleetLink;
@@ -45,7 +44,6 @@ use addresses::AddressIndex;
 use backends::BackendHealth;
 pub use backends::UnhealthyLink;
 pub use connection::RefusalReason;
-use drain::DrainSchedule;
 use explain::RefusalExplainer;
 use limits::ConnectionLimits;
 pub use limits::max_connections_for;
@@ -75,8 +73,8 @@ pub struct GatewayConfig {
 /// An error that prevents a gateway from starting.
 #[derive(Debug, thiserror::Error)]
 pub enum GatewayError {
-    #[error("cannot listen on {address}: {cause}; is another gateway running?")]
-    Listen { address: SocketAddr, cause: std::io::Error },
+    #[error("{0}; is another gateway running?")]
+    Listen(#[from] ListenError),
     #[error("failed to load the routing table")]
     Routes(#[from] RouteError),
 }
@@ -135,9 +133,9 @@ impl Gateway {
     ) -> BoxFuture<'_, Result<Gateway, GatewayError>> {
         Box::pin(async move {
             let routes = RouteTable::load(&config.state_file)?;
-            let mut listeners = listen::bind_all(&config.listen)?;
+            let mut listeners = base_listen::bind_all(&config.listen)?;
             if config.whole_loopback {
-                listen::add_whole_loopback(&mut listeners)?;
+                base_listen::add_whole_loopback(&mut listeners)?;
             }
             let synced = CancellationToken::new();
             tasks.spawn(routes::follow(

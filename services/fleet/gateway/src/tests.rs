@@ -45,7 +45,7 @@ fn gateway(cells: &[SocketAddr], max_connections: usize) -> Gateway {
     let routes = RouteTable::load(Path::new("/nowhere/routes.json")).unwrap();
     routes.replace(HashMap::from([("c1.roadstead.local".to_owned(), cells.to_vec())]));
     let config = config(max_connections);
-    let listeners = listen::bind_all(&config.listen).unwrap();
+    let listeners = base_listen::bind_all(&config.listen).unwrap();
     Gateway::serve(config, listeners, routes, &link(), &TaskGroup::new())
 }
 
@@ -187,8 +187,8 @@ async fn connection_without_the_name_of_a_cluster_is_routed_by_its_address() {
     let routes = RouteTable::load(Path::new("/nowhere/routes.json")).unwrap();
     routes.replace([cluster, other].map(|id| (fleet_model::server_name(&id), vec![cell.address])).into());
 
-    let mut listeners = listen::bind_all(&config(64).listen).unwrap();
-    listen::add_whole_loopback(&mut listeners).unwrap();
+    let mut listeners = base_listen::bind_all(&config(64).listen).unwrap();
+    base_listen::add_whole_loopback(&mut listeners).unwrap();
     let gateway = Gateway::serve(config(64), listeners, routes, &link(), &TaskGroup::new());
 
     let address = fleet_model::AddressRange::LOOPBACK.address_of(cluster);

@@ -9,32 +9,43 @@ use nix::sys::socket::setsockopt;
 use nix::sys::socket::sockopt::{IpFreebind, Ipv6V6Only, ReusePort};
 use tokio::net::{TcpListener, TcpSocket};
 
-use crate::GatewayError;
+#[derive(Debug, thiserror::Error)]
+#[error("cannot listen on {address}: {cause}")]
+pub struct ListenError {
+    pub address: SocketAddr,
+    pub cause: io::Error,
+}
 
 /// Binds every address that no other one covers. Only the first must exist already: the network of machines
 /// can be created after the gateway starts, and a floating address can be on another machine.
-pub(crate) fn bind_all(addresses: &[SocketAddr]) -> Result<Vec<TcpListener>, GatewayError> {
-    let bind_one = |address: SocketAddr| {
-        let bound = match bind(address, Some(&address) != addresses.first()) {
-            Err(error)
-                if address.ip().is_unspecified()
-                    && error.raw_os_error() == Some(Errno::EAFNOSUPPORT as i32) =>
-            {
-                // The kernel has no IPv6.
-                bind(SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), address.port()), false)
-            }
-            bound => bound,
-        };
-        bound.map_err(|cause| GatewayError::Listen { address, cause })
-    };
+pub fn bind_all(addresses: &[SocketAddr]) -> Result<Vec<TcpListener>, ListenError> {
+    let bind_one = |address: SocketAddr| bind_or_use_ipv4(address, Some(&address) != addresses.first());
     without_covered(addresses).into_iter().map(bind_one).collect()
+}
+
+/// Binds one address that exists already. `[::]` accepts IPv4 too.
+pub fn bind_local(address: SocketAddr) -> Result<TcpListener, ListenError> {
+    bind_or_use_ipv4(address, false)
+}
+
+fn bind_or_use_ipv4(address: SocketAddr, free_bind: bool) -> Result<TcpListener, ListenError> {
+    let bound = match bind(address, free_bind) {
+        Err(error)
+            if address.ip().is_unspecified() && error.raw_os_error() == Some(Errno::EAFNOSUPPORT as i32) =>
+        {
+            // The kernel has no IPv6.
+            bind(SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), address.port()), false)
+        }
+        bound => bound,
+    };
+    bound.map_err(|cause| ListenError { address, cause })
 }
 
 /// If one of `listeners` is bound to 127.0.0.1, adds a listener for all other loopback addresses on its port.
 ///
 /// That is one socket for any number of clusters: a wildcard that is restricted to the loopback interface. The port
 /// therefore does not open to the network.
-pub(crate) fn add_whole_loopback(listeners: &mut Vec<TcpListener>) -> Result<(), GatewayError> {
+pub fn add_whole_loopback(listeners: &mut Vec<TcpListener>) -> Result<(), ListenError> {
     let mut addresses = listeners.iter().filter_map(|listener| listener.local_addr().ok());
     let Some(localhost) = addresses.find(|address| address.ip() == Ipv4Addr::LOCALHOST) else {
         return Ok(());
@@ -53,7 +64,7 @@ pub(crate) fn add_whole_loopback(listeners: &mut Vec<TcpListener>) -> Result<(),
         socket.bind(wildcard)?;
         socket.listen(BACKLOG)
     };
-    let listener = bind_wildcard().map_err(|cause| GatewayError::Listen { address: wildcard, cause })?;
+    let listener = bind_wildcard().map_err(|cause| ListenError { address: wildcard, cause })?;
     listeners.push(listener);
     Ok(())
 }

@@ -7,17 +7,17 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// Time that a connection gets after its cell was asked to close it. The cell allows running requests five
-/// seconds. It does not close upgraded connections, such as `kubectl exec`.
-pub(crate) const CLOSE_GRACE_PERIOD: Duration = Duration::from_secs(6);
+/// Time that a connection gets to close after its turn. A cell allows running requests five seconds. It does not
+/// close upgraded connections, such as `kubectl exec`.
+pub const CLOSE_GRACE_PERIOD: Duration = Duration::from_secs(6);
 
-/// Maximum interval between two turns. Twenty reconnects a second are no load, so a gateway with few
+/// Maximum interval between two turns. Twenty reconnects a second are no load, so a server with few
 /// connections does not need the whole timeout.
 const MAX_TURN_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Gives each connection a turn to close.
 #[derive(Default)]
-pub(crate) struct DrainSchedule {
+pub struct DrainSchedule {
     /// The first turn and the interval between turns. `None` until the drain starts.
     turns: watch::Sender<Option<(Instant, Duration)>>,
     next_turn: AtomicU32,
@@ -25,14 +25,14 @@ pub(crate) struct DrainSchedule {
 
 impl DrainSchedule {
     /// Starts the drain. The last of `connections` gets its turn a grace period before `timeout` ends.
-    pub(crate) fn start(&self, connections: usize, timeout: Duration) {
+    pub fn start(&self, connections: usize, timeout: Duration) {
         let window = timeout - CLOSE_GRACE_PERIOD.min(timeout / 2);
         let interval = window / u32::try_from(connections).unwrap_or(u32::MAX).max(1);
         self.turns.send_replace(Some((Instant::now(), interval.min(MAX_TURN_INTERVAL))));
     }
 
     /// Resolves when the calling connection should close.
-    pub(crate) async fn wait_for_turn(&self) {
+    pub async fn wait_for_turn(&self) {
         let turns = self.turns.subscribe().wait_for(Option::is_some).await.ok().and_then(|turns| *turns);
         // The channel cannot close, because `self` holds its sender.
         let Some((first, interval)) = turns else { return };
