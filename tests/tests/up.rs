@@ -7,7 +7,7 @@ use std::process::Stdio;
 use anyhow::{Context, Result, ensure};
 use base_net::pki::{Ca, CertificateProfile, YEAR};
 use base_poll::Wait;
-use dev_testkit::{ApiClient, FleetOptions, Kubeconfig, TestFleet, free_port};
+use dev_testkit::{ApiClient, FleetOptions, Kubeconfig, TestEdges, TestFleet, free_port};
 use fleet_model::{ClusterState, CreateCluster};
 use nix::sys::signal::{Signal, killpg};
 
@@ -265,6 +265,27 @@ fn links_keep_their_port_while_it_is_free() -> Result<()> {
     fleet.restart()?;
     ensure!(fleet.children("edge")?.is_empty() && !fleet.cli("fleet members")?.contains("edge"));
     Ok(())
+}
+
+#[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
+fn a_confined_edge_follows_its_certificate_and_the_status_reports_its_expiry() -> Result<()> {
+    let mut edges = TestEdges::new(1)?;
+    let fleet =
+        TestFleet::start(edges.fleet_options(FleetOptions { demo: false, ..FleetOptions::default() }))?;
+    ensure!(fleet.cli("fleet status")?.contains("the fleet has no edge"));
+    edges.start(&fleet)?;
+
+    let wait = Wait::up_to(std::time::Duration::from_secs(90)).every_ms(200);
+    let status = || fleet.cli("fleet status");
+    let has_no_problem = |text: &String| !text.contains("RoadsteadEdge") && !text.contains("has no edge");
+    let text = fleet.with_diagnostics(wait.blocking_until("the edge is healthy", status, has_no_problem))?;
+    ensure!(text.contains("1 of 1 edges"), "{text}");
+
+    edges.renew_certificates(std::time::Duration::from_hours(24))?;
+    let is_expiring = |text: &String| text.contains("RoadsteadEdgeCertificateExpiring");
+    fleet.with_diagnostics(wait.blocking_until("the new certificate is reported", status, is_expiring))?;
+    edges.edges[0].stop()
 }
 
 #[test]

@@ -79,6 +79,13 @@ impl CopyLab {
         self.write_config(name, &config)
     }
 
+    /// Writes `NAME-links.yaml`: the file of the manager `name`, with an origin for links that is always the same.
+    pub(super) fn configure_with_links(&self, name: &str) -> Result<()> {
+        let mut config: Value = base_yaml::from_slice(&fs::read(self.path(&format!("{name}.yaml")))?)?;
+        config["clusters"]["linkOrigin"] = "https://apps.example.net".into();
+        self.write_config(&format!("{name}-links"), &config)
+    }
+
     fn write_config(&self, name: &str, config: &Value) -> Result<()> {
         Ok(fs::write(self.path(&format!("{name}.yaml")), base_yaml::to_string(config)?)?)
     }

@@ -206,6 +206,12 @@ async fn run_drill(lab: &CopyLab) -> Result<()> {
     lab.stop("cell-a", Signal::SIGKILL).await?;
     let before = read_tree(&lab.path("buckets/production"))?;
     lab.configure_manager("drill", "drill")?;
+    lab.configure_with_links("drill")?;
+    lab.configure_with_links(PRODUCTION)?;
+    expect_refusal(
+        lab.run("drill", &recover.replace(".yaml", "-links.yaml")),
+        "its own clusters.linkOrigin",
+    )?;
     lab.run("drill", recover)?;
     lab.start_fleet("drill", &["drill-cell"]).await?;
     ensure!(lab.run("drill", "fleet status")?.contains("is a drill"));

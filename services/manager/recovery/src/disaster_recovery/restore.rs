@@ -91,6 +91,12 @@ pub fn start_drill<'a>(
         if config.gateway_addresses.iter().any(|address| production.gateway_addresses.contains(address)) {
             return Err(SHARED_ADDRESSES);
         }
+        let link_origin = &config.clusters.link_origin;
+        if link_origin.is_some() && *link_origin == production.clusters.link_origin {
+            return Err(RecoveryError::UnsafeDrill(
+                "its own clusters.linkOrigin or none, or its links would lead to the real applications",
+            ));
+        }
 
         let options = RecoverOptions { cells_lost: true, ignore_running_cells: true, take_over: None, fleet };
         recover_and_copy(config, production, options, now).await

@@ -1,4 +1,4 @@
-/** The tokens with which cells, gateways and cloud providers join the fleet. */
+/** The tokens with which cells, gateways, edges and cloud providers join the fleet. */
 
 import { useQuery } from "@tanstack/react-query";
 import { useState } from "react";
@@ -21,6 +21,7 @@ const ROLES: readonly { value: FleetRole | "dedicated"; text: string }[] = [
   { value: "cell", text: "Cell" },
   { value: "dedicated", text: "Dedicated cell" },
   { value: "gateway", text: "Gateway" },
+  { value: "edge", text: "Edge" },
   { value: "provider", text: "Cloud provider" },
 ];
 
@@ -104,7 +105,7 @@ export default function EnrollmentTokens() {
       <Polled label="enrollment tokens" load={calls.enrollmentTokens}>
         {(tokens) =>
           tokens.length === 0 ? (
-            <Empty title="No enrollment tokens">A cell, gateway or cloud provider needs one to join the fleet.</Empty>
+            <Empty title="No enrollment tokens">Every member but a manager needs one to join the fleet.</Empty>
           ) : (
             <Table label="Enrollment tokens" head={["ID", "Role", "Zone", "State", "Expires", ""]}>
               {tokens.map(({ id, role, dedicated, zone, shard, used, expires_at }) => {

@@ -1,4 +1,4 @@
-/** The managers, cells, gateways and cloud providers of the fleet. */
+/** The managers, cells, gateways, edges and cloud providers of the fleet. */
 
 import * as calls from "../../api/calls";
 import type { FleetMember, FleetStatus } from "../../api/types";
