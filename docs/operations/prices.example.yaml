@@ -10,6 +10,9 @@ load_balancer_hour: 0.025
 volume_gib_hour: 0.00011
 snapshot_gib_hour: 0.00007
 backup_gib_hour: 0.00003
+link_hour: 0.002
+# For each GiB that links send, not per hour.
+link_sent_gib: 0.09
 machine_types:
   - {name: t3.small, machine_hour: 0.021, spot_machine_hour: 0.007}
   - {name: t3.medium, machine_hour: 0.042, spot_machine_hour: 0.014}

@@ -22,6 +22,9 @@ pub mod meters {
     pub const LOAD_BALANCER: &str = "load_balancer_seconds";
     pub const VOLUME: &str = "volume_mib_seconds";
     pub const BACKUP: &str = "backup_mib_seconds";
+    pub const LINK: &str = "link_seconds";
+    /// The only meter that counts no time.
+    pub const LINK_SENT: &str = "link_sent_bytes";
     /// It has no price.
     pub const UNAVAILABLE: &str = "unavailable_seconds";
 }
@@ -31,7 +34,7 @@ const MAX_PRICE: f64 = 1_000_000.0;
 /// More than an operator offers. The list must fit into one request body of 64 KiB.
 const MAX_MACHINE_TYPES: usize = 100;
 
-/// The prices of a plan. Each is for one hour, and is charged by the second. Null means free.
+/// The prices of a plan. All but `link_sent_gib` are for one hour, and are charged by the second. Null means free.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
 pub struct PriceList {
@@ -73,6 +76,12 @@ pub struct PriceList {
     pub snapshot_gib_hour: Option<f64>,
     #[schema(minimum = 0, maximum = 1_000_000)]
     pub backup_gib_hour: Option<f64>,
+    /// The price of a link while it exists.
+    #[schema(minimum = 0, maximum = 1_000_000)]
+    pub link_hour: Option<f64>,
+    /// The price of one GiB that links send to their visitors.
+    #[schema(minimum = 0, maximum = 1_000_000)]
+    pub link_sent_gib: Option<f64>,
     /// Prices of single machine types. The first entry for a type applies.
     #[schema(max_items = 100)]
     pub machine_types: Option<Vec<MachineTypePrice>>,
@@ -123,6 +132,8 @@ impl Default for PriceList {
             volume_gib_hour: None,
             snapshot_gib_hour: None,
             backup_gib_hour: None,
+            link_hour: None,
+            link_sent_gib: None,
             machine_types: None,
         }
     }
@@ -156,6 +167,8 @@ impl PriceList {
             ("/volume_gib_hour", self.volume_gib_hour),
             ("/snapshot_gib_hour", self.snapshot_gib_hour),
             ("/backup_gib_hour", self.backup_gib_hour),
+            ("/link_hour", self.link_hour),
+            ("/link_sent_gib", self.link_sent_gib),
         ] {
             require(price.is_none_or(|price| range.contains(&price)), field, &out_of_range);
         }
@@ -203,6 +216,7 @@ impl PriceList {
             meters::VOLUME => per_mib(self.volume_gib_hour),
             meters::BACKUP => per_mib(self.backup_gib_hour),
             meters::SNAPSHOT => per_mib(self.snapshot_gib_hour),
+            meters::LINK => self.link_hour,
             _ => None,
         }
     }
@@ -309,7 +323,7 @@ pub struct EstimateLine {
     /// `quantity` in `unit`, rounded to six decimal places.
     #[serde(default)]
     pub usage: f64,
-    /// `hours` or `GiB-hours`.
+    /// `hours`, `GiB-hours` or `GiB`.
     #[serde(default)]
     pub unit: String,
     /// The price of one `unit`. It is 0 if the meter is free.
@@ -404,7 +418,7 @@ pub struct StatementLine {
     /// `quantity` in `unit`, rounded to six decimal places.
     #[serde(default)]
     pub usage: f64,
-    /// `hours` or `GiB-hours`.
+    /// `hours`, `GiB-hours` or `GiB`.
     #[serde(default)]
     pub unit: String,
     /// The price of one `unit`. It is 0 if the meter is free.

@@ -6,9 +6,10 @@
 use std::collections::{BTreeMap, HashMap};
 
 use base_ids::ClusterId;
-use manager_db::{PriceTimeline, UsageInterval};
+use fleet_model::billing::meters;
+use manager_db::{LinkTraffic, PriceTimeline, UsageInterval};
 
-use crate::statement::{DAY_SECONDS, HOUR_SECONDS, MeteredItem};
+use crate::statement::{DAY_SECONDS, MeteredItem};
 
 /// A whole week, so that weekends count with their true weight.
 pub(crate) const WINDOW_SECONDS: i64 = 7 * DAY_SECONDS;
@@ -59,6 +60,14 @@ impl RecentUsage {
         item.is_running |= is_running;
     }
 
+    pub(crate) fn add_traffic(&mut self, traffic: &LinkTraffic) {
+        if traffic.start.as_second() >= self.now - WINDOW_SECONDS {
+            let cluster = self.clusters.entry(traffic.cluster).or_default();
+            let item = cluster.items.entry(MeteredItem::new(meters::LINK_SENT)).or_default();
+            item.quantity = item.quantity.saturating_add(traffic.sent_bytes);
+        }
+    }
+
     /// Returns true if a cluster is old enough for a forecast of its own.
     pub(crate) fn is_predictable(&self, cluster: ClusterId) -> bool {
         self.clusters.get(&cluster).is_some_and(|usage| usage.observed_seconds >= MIN_OBSERVED_SECONDS)
@@ -79,16 +88,16 @@ impl RecentUsage {
 
         let mut costs = BTreeMap::new();
         for (span_start, span_end, prices) in timeline.spans(self.now, end) {
-            let hours = (span_end - span_start) as f64 / HOUR_SECONDS as f64;
+            let span_seconds = (span_end - span_start) as f64;
             for (id, cluster) in &self.clusters {
                 let seconds = cluster.observed_seconds.max(MIN_OBSERVED_SECONDS) as f64;
                 let continuing =
                     cluster.items.iter().filter(|(_, usage)| cluster.has_control_plane || usage.is_running);
-                let per_hour: f64 = continuing
-                    .map(|(item, usage)| item.per_hour(prices) * usage.quantity as f64 / seconds)
-                    .sum();
-                if per_hour > 0.0 {
-                    *costs.entry((*id, prices.currency.clone())).or_default() += per_hour * hours;
+                let cost: f64 =
+                    continuing.map(|(item, usage)| item.cost(usage.quantity, item.unit_price(prices))).sum();
+                if cost > 0.0 {
+                    *costs.entry((*id, prices.currency.clone())).or_default() +=
+                        cost * span_seconds / seconds;
                 }
             }
         }

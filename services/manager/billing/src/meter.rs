@@ -1,4 +1,4 @@
-//! Records the activity, downtime and resources of every cluster as usage intervals.
+//! Records the activity, downtime, links and resources of every cluster as usage intervals.
 //!
 //! The meter is level-triggered. It compares the cells' reports with the open intervals of the clusters that have
 //! changed, and with those of all clusters after it starts. A cluster's leader is asked for its resources only when
@@ -117,6 +117,7 @@ impl UsageMeter {
                 if let Some((time, permit)) = manager_core::safeguards::pruning_time(state) {
                     let expired_at = time.checked_sub(USAGE_RETENTION).unwrap_or_default();
                     state.db.delete_usage_before(expired_at, &permit).await?;
+                    state.db.delete_link_traffic_before(expired_at, &permit).await?;
                     state.db.delete_record_gaps_before(expired_at, &permit).await?;
                     let month = crate::statement::month_of(expired_at);
                     state.db.delete_final_charges_before(&month, &permit).await?;
@@ -157,13 +158,14 @@ impl UsageMeter {
         }
     }
 
-    /// Records the activity and downtime of `batch`, and schedules the queries that are due. Only the scan measures
-    /// backups, which spreads those requests over time.
+    /// Records the activity, downtime and links of `batch`, and schedules the queries that are due. Only the scan
+    /// measures backups, which spreads those requests over time.
     async fn inspect(&self, batch: &[ClusterId], is_scan: bool) -> Result<(), DbError> {
         let state = &self.state;
         let mut ids = batch.iter().copied().collect::<BTreeSet<ClusterId>>();
         let rows = state.db.cluster_rows(&ids).await?;
         let recorded = state.db.usage_levels(&ids).await?;
+        let link_counts = state.db.link_counts(&ids).await?;
 
         let mut changes: HashMap<OrgId, Vec<(ClusterId, Vec<UsageLevel>)>> = HashMap::new();
         for row in rows {
@@ -182,6 +184,8 @@ impl UsageMeter {
                 });
                 levels.retain(|level| is_resized || !level.is_recorded(open));
                 levels.extend(Some(dedicated_level(&row)).filter(|level| !level.is_recorded(open)));
+                let links = UsageLevel::links(link_counts.get(&cluster.id).copied().unwrap_or(0));
+                levels.extend(Some(links).filter(|level| !level.is_recorded(open)));
                 levels.extend(downtime_levels(state, &row, open, activity.is_some()));
 
                 let is_down = row.recover_from_backup || state.observed.unavailable_reason(cluster).is_some();
@@ -194,7 +198,7 @@ impl UsageMeter {
             let is_open = |resource: &str| open.iter().any(|interval| interval.resource == resource);
             let may_be_outdated = match is_live {
                 true => !is_open("control_plane"),
-                false => is_open("control_plane") || is_open("downtime"),
+                false => is_open("control_plane") || is_open("downtime") || is_open("links"),
             };
             if !levels.is_empty() || may_be_outdated {
                 changes.entry(row.organization_id).or_default().push((cluster.id, levels));

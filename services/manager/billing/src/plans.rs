@@ -10,6 +10,7 @@ pub mod lowering;
 
 use base_ids::{OrgId, Slug};
 use fleet_model::billing::PriceList;
+use fleet_model::gates::Gate;
 use fleet_model::merge_patch;
 use fleet_model::plan::{BillingPlan, PlanLimits, SIGN_UP_PLAN, UNLIMITED_PLAN, UpdateBillingPlan};
 use futures::future::BoxFuture;
@@ -199,7 +200,25 @@ fn check_plan(state: &BillingState, plan: &BillingPlan) -> Result<(), ApiError> 
     let mut errors = FieldErrors::default();
     errors.add_nested("", plan.limits.validate());
     errors.into_result()?;
+
+    // A client may send back the built-in values that it has read.
+    let limits = effective_limits(plan);
+    let built_in = BillingPlan::effective(plan.name.as_str(), None).and_then(|plan| plan.limits.max_links);
+    if limits.max_links != built_in || limits.allows_public_links() {
+        require_links(state)?;
+    }
     plan.shard.as_ref().map_or(Ok(()), |shard| state.config.check_shard(shard))
+}
+
+/// Refuses the limits and prices of links while a manager of the previous release could drop them.
+pub(crate) fn require_links(state: &CoreState) -> Result<(), ApiError> {
+    if state.settings().allows(Gate::Links) {
+        return Ok(());
+    }
+    Err(ApiError::Conflict(
+        "links can have no limits or prices during an upgrade; run `roadstead fleet finalize` first"
+            .to_owned(),
+    ))
 }
 
 fn check_changeable(name: &Slug) -> Result<(), ApiError> {

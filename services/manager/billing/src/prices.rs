@@ -119,6 +119,10 @@ pub(crate) fn check(
         return Ok(());
     }
 
+    if desired.is_some_and(|prices| prices.link_hour.is_some() || prices.link_sent_gib.is_some()) {
+        crate::plans::require_links(state)?;
+    }
+
     let mut errors = FieldErrors::default();
     errors.add_nested(pointer, desired.map(PriceList::validate).unwrap_or_default());
     let today = TimeZone::UTC.to_datetime(state.now()).date();

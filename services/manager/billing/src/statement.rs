@@ -1,4 +1,4 @@
-//! Computes statements and estimates from usage intervals and prices.
+//! Computes statements and estimates from usage intervals, the traffic of links, and prices.
 //!
 //! Every time is truncated to a whole second first. The lines of adjacent intervals, hours and months therefore add
 //! up to exactly the time between the first start and the last end. Usage has the price of the time at which it
@@ -20,13 +20,15 @@ use fleet_model::isolation::Isolation;
 use fleet_model::replication::check_replicas;
 use futures::future::BoxFuture;
 use manager_core::problem::{ApiError, FieldErrors};
-use manager_db::{FinalCharges, PriceCache, UsageInterval};
+use manager_db::{FinalCharges, LinkTraffic, PriceCache, UsageInterval};
 use manager_lifecycle::{LifecycleState, placement};
 
 use crate::forecast::{self, RecentUsage};
 
 pub(crate) const HOUR_SECONDS: i64 = 3600;
 pub(crate) const DAY_SECONDS: i64 = 24 * HOUR_SECONDS;
+
+const GIB_BYTES: f64 = (1_u64 << 30) as f64;
 
 /// The length of an average month, as the cloud providers' calculators use it.
 const ESTIMATED_SECONDS: u64 = 730 * 3600;
@@ -91,14 +93,18 @@ pub(crate) fn to_timestamp(seconds: i64) -> Timestamp {
     Timestamp::from_second(seconds).unwrap_or(Timestamp::UNIX_EPOCH)
 }
 
-/// Returns the unit that a meter is priced in, and how many of the meter's own units it has.
+/// Returns the unit that a meter is priced in, and how much of the meter's quantity it is.
 fn unit_of(meter: &str) -> (&'static str, f64) {
-    if meter.ends_with("_mib_seconds") { ("GiB-hours", 1024.0) } else { ("hours", 1.0) }
+    match meter {
+        meters::LINK_SENT => ("GiB", GIB_BYTES),
+        _ if meter.ends_with("_mib_seconds") => ("GiB-hours", 1024.0 * HOUR_SECONDS as f64),
+        _ => ("hours", HOUR_SECONDS as f64),
+    }
 }
 
 /// Converts a meter's quantity to the unit that it is priced in, without rounding.
 pub(crate) fn usage(meter: &str, quantity: u64) -> f64 {
-    quantity as f64 / unit_of(meter).1 / HOUR_SECONDS as f64
+    quantity as f64 / unit_of(meter).1
 }
 
 /// Everything besides the time that a price depends on.
@@ -110,7 +116,7 @@ pub(crate) struct MeteredItem {
 }
 
 impl MeteredItem {
-    fn new(meter: &str) -> MeteredItem {
+    pub(crate) fn new(meter: &str) -> MeteredItem {
         MeteredItem { meter: meter.to_owned(), machine_type: String::new(), replicas: 1 }
     }
 
@@ -122,9 +128,18 @@ impl MeteredItem {
         }
     }
 
-    /// Returns the price of one of the meter's own units for an hour.
-    pub(crate) fn per_hour(&self, prices: &PriceList) -> f64 {
-        prices.per_hour(&self.meter, &self.machine_type, self.replicas).unwrap_or(0.0)
+    /// Returns the price of the unit that the meter is priced in.
+    pub(crate) fn unit_price(&self, prices: &PriceList) -> f64 {
+        if self.meter == meters::LINK_SENT {
+            return prices.link_sent_gib.unwrap_or(0.0);
+        }
+        let per_hour = prices.per_hour(&self.meter, &self.machine_type, self.replicas).unwrap_or(0.0);
+        per_hour * (unit_of(&self.meter).1 / HOUR_SECONDS as f64)
+    }
+
+    /// Returns the cost of `quantity`, without rounding.
+    pub(crate) fn cost(&self, quantity: u64, unit_price: f64) -> f64 {
+        unit_price * quantity as f64 / unit_of(&self.meter).1
     }
 
     fn description(&self) -> String {
@@ -140,6 +155,8 @@ impl MeteredItem {
             meters::VOLUME => "Volumes",
             meters::SNAPSHOT => "Volume snapshots",
             meters::BACKUP => "Backups",
+            meters::LINK => "Links",
+            meters::LINK_SENT => "Data sent through links",
             newer => newer,
         };
         if self.replicas > 1 {
@@ -152,15 +169,14 @@ impl MeteredItem {
     }
 
     /// Returns `quantity` in the terms of the price list.
-    fn priced(self, quantity: u64, per_hour: f64) -> EstimateLine {
-        let (unit, metered_per_unit) = unit_of(&self.meter);
+    fn priced(self, quantity: u64, unit_price: f64) -> EstimateLine {
         EstimateLine {
             description: self.description(),
             quantity,
             usage: total([usage(&self.meter, quantity)]),
-            unit: unit.to_owned(),
-            unit_price: per_hour * metered_per_unit,
-            amount: total([per_hour * quantity as f64 / HOUR_SECONDS as f64]),
+            unit: unit_of(&self.meter).0.to_owned(),
+            unit_price,
+            amount: total([self.cost(quantity, unit_price)]),
             rounded_amount: 0.0,
             meter: self.meter,
             machine_type: self.machine_type,
@@ -176,7 +192,7 @@ struct LineKey<'a> {
     cluster: ClusterId,
     item: MeteredItem,
     currency: &'a str,
-    /// The price per hour. The bits of a float can be ordered.
+    /// The unit price. The bits of a float can be ordered.
     price_bits: u64,
 }
 
@@ -187,19 +203,22 @@ struct LineUsage {
     quantity: u64,
 }
 
-/// Cuts the intervals of one period into lines.
+/// A start and an end, with the prices between them.
+type PriceSpan<'a> = (i64, i64, &'a PriceList);
+
+/// Cuts the usage of one period into lines.
 #[derive(Debug)]
 struct LineCollector<'a> {
     period: BillingPeriod,
     is_hourly: bool,
     /// The statement's currency. Free usage is listed in it.
     currency: &'a str,
-    spans: Vec<(i64, i64, &'a PriceList)>,
+    spans: Vec<PriceSpan<'a>>,
     lines: BTreeMap<LineKey<'a>, LineUsage>,
     cluster_names: HashMap<ClusterId, String>,
 }
 
-impl LineCollector<'_> {
+impl<'a> LineCollector<'a> {
     fn is_too_long(&self) -> bool {
         self.is_hourly && self.lines.len() > MAX_HOURLY_LINES
     }
@@ -210,34 +229,49 @@ impl LineCollector<'_> {
         }
 
         let item = MeteredItem::of(&interval);
-        for &(span_start, span_end, prices) in &self.spans {
-            let per_hour = item.per_hour(prices);
-            let currency = if per_hour == 0.0 { self.currency } else { prices.currency.as_str() };
-            let (mut start, end) = BillingPeriod { start: span_start, end: span_end }.overlap(&interval);
+        for index in 0..self.spans.len() {
+            let span = self.spans[index];
+            let (mut start, end) = BillingPeriod { start: span.0, end: span.1 }.overlap(&interval);
             while start < end {
-                let window_start =
-                    if self.is_hourly { start - start % HOUR_SECONDS } else { self.period.start };
-                let window_end =
-                    if self.is_hourly { span_end.min(window_start + HOUR_SECONDS) } else { span_end };
-                let line_start = window_start.max(span_start);
-                let cut = end.min(window_end);
-
-                let key = LineKey {
-                    window_start,
-                    cluster: interval.cluster,
-                    item: item.clone(),
-                    currency,
-                    price_bits: per_hour.to_bits(),
-                };
-                let line =
-                    self.lines.entry(key).or_insert(LineUsage { start: line_start, end: cut, quantity: 0 });
-                line.start = line.start.min(line_start);
-                line.end = line.end.max(window_end);
+                let line = self.line_at(start, span, interval.cluster, item.clone());
+                let cut = end.min(line.end);
                 line.quantity += cut.abs_diff(start) * u64::from(interval.amount);
                 start = cut;
             }
         }
         self.cluster_names.insert(interval.cluster, interval.cluster_name);
+    }
+
+    fn add_traffic(&mut self, traffic: LinkTraffic) {
+        let time = traffic.start.as_second();
+        let span = self.spans.iter().copied().find(|(start, end, _)| (*start..*end).contains(&time));
+        let Some(span) = span.filter(|_| !self.is_too_long()) else { return };
+
+        let line = self.line_at(time, span, traffic.cluster, MeteredItem::new(meters::LINK_SENT));
+        line.quantity = line.quantity.saturating_add(traffic.sent_bytes);
+        self.cluster_names.entry(traffic.cluster).or_insert(traffic.cluster_name);
+    }
+
+    /// Returns the line for usage at `time`, extended to the part of `span` that is in the same window.
+    fn line_at(
+        &mut self,
+        time: i64,
+        span: PriceSpan<'a>,
+        cluster: ClusterId,
+        item: MeteredItem,
+    ) -> &mut LineUsage {
+        let (span_start, span_end, prices) = span;
+        let window_start = if self.is_hourly { time - time % HOUR_SECONDS } else { self.period.start };
+        let start = window_start.max(span_start);
+        let end = if self.is_hourly { span_end.min(window_start + HOUR_SECONDS) } else { span_end };
+
+        let unit_price = item.unit_price(prices);
+        let currency = if unit_price == 0.0 { self.currency } else { prices.currency.as_str() };
+        let key = LineKey { window_start, cluster, item, currency, price_bits: unit_price.to_bits() };
+        let line = self.lines.entry(key).or_insert(LineUsage { start, end, quantity: 0 });
+        line.start = line.start.min(start);
+        line.end = line.end.max(end);
+        line
     }
 
     fn name_of(&self, cluster: ClusterId) -> String {
@@ -392,6 +426,13 @@ pub(crate) async fn read(
     // An interval that has begun in this second has no usage yet, but shows that its cluster is running.
     let range = (to_timestamp(since), to_timestamp(period.end + 1));
     state.db.visit_usage(organization.id, None, range, visit).await?;
+    let visit = |traffic: LinkTraffic| {
+        if let Some(recent) = &mut recent {
+            recent.add_traffic(&traffic);
+        }
+        collector.add_traffic(traffic);
+    };
+    state.db.visit_link_traffic(organization.id, range, visit).await?;
     if collector.is_too_long() {
         return Err(ApiError::Conflict(format!(
             "the hourly statement has more than {MAX_HOURLY_LINES} lines; request one day at a time"
@@ -474,8 +515,8 @@ pub fn estimate<'a>(
             if count > MAX_ESTIMATED_AMOUNT {
                 errors.check::<(), _>(field, Err(format!("must be at most {MAX_ESTIMATED_AMOUNT}")));
             } else if count > 0 {
-                let per_hour = item.per_hour(&prices);
-                lines.push(item.priced(u64::from(count) * units * ESTIMATED_SECONDS, per_hour));
+                let unit_price = item.unit_price(&prices);
+                lines.push(item.priced(u64::from(count) * units * ESTIMATED_SECONDS, unit_price));
             }
         };
 

@@ -17,7 +17,7 @@ use fleet_model::billing::{MeteredResource, meters};
 use super::clusters::IdRow;
 use super::organization_members::lock_organization;
 use super::retained_volumes::{self, usage_resource};
-use super::{DbError, DbRow, DbTransaction, FromDbRow, ManagerDb, SqlStatement, sql, to_json};
+use super::{DbError, DbRow, DbTransaction, FromDbRow, ManagerDb, SqlStatement, from_row, sql, to_json};
 
 /// A cluster's use of one resource from some time on. It replaces the previous level of that resource.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -53,6 +53,9 @@ impl UsageLevel {
     }
     pub fn backup(bytes: u64) -> UsageLevel {
         UsageLevel { resource: "backup", meter: meters::BACKUP, amount: to_mib(bytes), since: None }
+    }
+    pub fn links(count: u32) -> UsageLevel {
+        UsageLevel { resource: "links", meter: meters::LINK, amount: count, since: None }
     }
 
     /// Returns true if one cluster's `open` intervals already have this level.
@@ -109,6 +112,10 @@ impl FromDbRow for UsageInterval {
         })
     }
 }
+
+struct LinkCountRow(ClusterId, u32);
+
+from_row!(LinkCountRow("cluster_id", "n"));
 
 struct LifetimeRow {
     created_at: Timestamp,
@@ -174,14 +181,15 @@ pub(crate) async fn set_level(
     Ok(())
 }
 
-/// Ends the downtime of a cluster whose deletion was requested. Everything else is metered until it is gone. The caller
-/// holds the organization's lock.
+/// Ends the downtime and the links of a cluster whose deletion was requested. Everything else is metered until it is
+/// gone. The caller holds the organization's lock.
 pub(crate) async fn record_deletion(
     tx: &mut DbTransaction,
     cluster: ClusterId,
     at: Timestamp,
 ) -> Result<(), DbError> {
     tx.run(start_metering(cluster, at)).await?;
+    tx.run(end_level(cluster, "links", at)).await?;
     tx.run(end_level(cluster, "downtime", at)).await.map(drop)
 }
 
@@ -292,6 +300,22 @@ impl ManagerDb {
         Ok(levels)
     }
 
+    /// Returns the number of links of each of these clusters that has any.
+    pub async fn link_counts(&self, ids: &BTreeSet<ClusterId>) -> Result<HashMap<ClusterId, u32>, DbError> {
+        let select = match self.is_shared() {
+            true => {
+                "SELECT cluster_id, COUNT(*) AS n FROM links
+                 WHERE cluster_id = ANY(ARRAY(SELECT json_array_elements_text($1::json))) GROUP BY cluster_id"
+            }
+            false => {
+                "SELECT cluster_id, COUNT(*) AS n FROM links
+                 WHERE cluster_id IN (SELECT value FROM json_each($1)) GROUP BY cluster_id"
+            }
+        };
+        let rows: Vec<LinkCountRow> = self.all(sql(select).bind(to_json(ids))).await?;
+        Ok(rows.into_iter().map(|LinkCountRow(cluster, count)| (cluster, count)).collect())
+    }
+
     /// Records the new levels of some of an organization's clusters. It also starts to meter a cluster that has no
     /// interval, and ends the levels that a deleted one still has after a restore of the database.
     pub async fn record_levels(
@@ -307,6 +331,7 @@ impl ManagerDb {
             if !lifetime.is_live {
                 let deleted_at = lifetime.deleted_at.unwrap_or(now);
                 tx.run(end_level(*cluster, "downtime", deleted_at)).await?;
+                tx.run(end_level(*cluster, "links", deleted_at)).await?;
                 if lifetime.is_stopped {
                     tx.run(end_level(*cluster, "control_plane", deleted_at)).await?;
                     tx.run(end_level(*cluster, "dedicated_cells", deleted_at)).await?;

@@ -31,9 +31,11 @@ struct ResourceCounts {
     members: u64,
     api_tokens: u64,
     service_accounts: u64,
+    links: u64,
+    public_links: u64,
 }
 
-from_row!(ResourceCounts { dedicated_cells, members, api_tokens, service_accounts });
+from_row!(ResourceCounts { dedicated_cells, members, api_tokens, service_accounts, links, public_links });
 
 impl ManagerDb {
     /// Returns a built-in or stored plan, with the limits that apply.
@@ -71,7 +73,7 @@ impl ManagerDb {
     }
 }
 
-/// Adds the organization's dedicated cells, members, API tokens and service accounts to `usage`.
+/// Adds the organization's dedicated cells, members, API tokens, service accounts and links to `usage`.
 pub(crate) async fn count_resources(
     tx: &mut DbTransaction,
     organization: OrgId,
@@ -83,7 +85,10 @@ pub(crate) async fn count_resources(
               AND state <> 'deleting' AND deleted_ms IS NULL) AS dedicated_cells,
          (SELECT COUNT(*) FROM members WHERE organization_id = $1) AS members,
          (SELECT COUNT(*) FROM api_tokens WHERE organization_id = $1 AND federated = 0) AS api_tokens,
-         (SELECT COUNT(*) FROM documents WHERE kind = $2 AND owner = $1) AS service_accounts");
+         (SELECT COUNT(*) FROM documents WHERE kind = $2 AND owner = $1) AS service_accounts,
+         COUNT(*) AS links, CAST(COALESCE(SUM(l.is_public), 0) AS BIGINT) AS public_links
+         FROM links l JOIN clusters c ON c.id = l.cluster_id
+         WHERE c.organization_id = $1 AND c.state <> 'deleting' AND c.deleted_ms IS NULL");
     let counts: ResourceCounts =
         tx.one(select.bind(organization).bind(ServiceAccount::KIND)).await?.unwrap_or_default();
 
@@ -91,5 +96,7 @@ pub(crate) async fn count_resources(
     usage.members = counts.members;
     usage.api_tokens = counts.api_tokens;
     usage.service_accounts = counts.service_accounts;
+    usage.links = counts.links;
+    usage.public_links = counts.public_links;
     Ok(())
 }

@@ -1,6 +1,6 @@
 resource "roadstead_plan" "team" {
   name   = "team"
-  limits = { clusters = 10, machines = 50 }
+  limits = { clusters = 10, machines = 50, max_links = 30 }
 
   prices = {
     currency                  = "EUR"

@@ -71,6 +71,12 @@ fn plan_attributes() -> Vec<Attribute> {
         Attribute::number("members", "Members, including invited ones."),
         Attribute::number("api_tokens", "API tokens, including those of service accounts."),
         Attribute::number("service_accounts", "Service accounts."),
+        // A configuration of the plan `sign-up` from before this limit must not differ from its built-in value.
+        Attribute::number("max_links", "Links of all clusters.").ignored_if_unset(),
+        Attribute::bool(
+            "allow_public_links",
+            "Allows links that anyone can open. Without it, they are forbidden.",
+        ),
     ];
     vec![
         Attribute::text("name", "Name of the plan.")
@@ -139,6 +145,8 @@ fn price_attributes(currency: Attribute) -> Vec<Attribute> {
         Attribute::number("volume_gib_hour", "Price of one GiB of cloud volumes for an hour."),
         Attribute::number("snapshot_gib_hour", "Price of one GiB of volume snapshots for an hour."),
         Attribute::number("backup_gib_hour", "Price of one GiB of backups for an hour."),
+        Attribute::number("link_hour", "Price of a link for an hour."),
+        Attribute::number("link_sent_gib", "Price of one GiB that links send to their visitors."),
         Attribute::set("machine_types", "Prices of single machine types.", machine_type),
     ]
 }

@@ -100,8 +100,9 @@ pub enum PlanCommand {
     /// Create a plan, or change its limits or its shard
     ///
     /// The limits are clusters, replicas, memory_mib, storage_mib, backup_mib, machines, vcpus, load_balancers,
-    /// volume_gib, requests_per_minute, changes_per_hour, deleted_clusters, dedicated_cells, members, api_tokens and
-    /// service_accounts. The built-in plan `sign-up` has a value for each limit that you do not set.
+    /// volume_gib, requests_per_minute, changes_per_hour, deleted_clusters, dedicated_cells, members, api_tokens,
+    /// service_accounts and max_links. The built-in plan `sign-up` has a value for each limit that you do not set.
+    /// Public links need allow_public_links=true.
     ///
     /// Each cluster has an equal share of memory_mib, storage_mib, backup_mib and volume_gib. Raising clusters also
     /// raises those that you do not set, so that the shares stay. A change that lowers anything says whom it hits, and asks.

@@ -33,8 +33,9 @@ const PLAN_COLUMNS: TableColumns<BillingPlan> = TableColumns {
     optional: &[],
     row: |plan| {
         let quotas = plan.limits.quotas(Default::default()).into_iter();
-        let limits: Vec<String> =
+        let mut limits: Vec<String> =
             quotas.filter_map(|quota| Some(format!("{}={}", quota.name, quota.limit?))).collect();
+        limits.extend(plan.limits.allows_public_links().then(|| "allow_public_links=true".to_owned()));
         let prices = if plan.prices.is_some() { "own" } else { "default" };
         vec![plan.name.to_string(), or_dash(plan.shard.as_ref()), prices.to_owned(), limits.join(" ")]
     },

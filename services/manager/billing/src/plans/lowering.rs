@@ -35,6 +35,9 @@ impl LimitChange<'_> {
     /// `ConfirmationRequired`, with what falls and whom that hits, if the change lowers something and is not confirmed.
     pub(crate) async fn admit(&self, state: &BillingState, is_confirmed: bool) -> Result<(), ApiError> {
         let mut sentences = self.before.reductions(&self.after);
+        if self.hits_public_link(state).await? {
+            sentences.push("Public links become private.".to_owned());
+        }
         if sentences.is_empty() || self.organizations.is_empty() {
             return Ok(());
         }
@@ -66,6 +69,23 @@ impl LimitChange<'_> {
         Ok(())
     }
 
+    fn forbids_public_links(&self) -> bool {
+        self.before.allows_public_links() && !self.after.allows_public_links()
+    }
+
+    /// Most plans forbid public links without saying so. That alone needs no confirmation.
+    async fn hits_public_link(&self, state: &BillingState) -> Result<bool, DbError> {
+        if !self.forbids_public_links() {
+            return Ok(false);
+        }
+        for organization in self.organizations {
+            if state.db.organization_usage(organization.id).await?.public_links > 0 {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
     /// Names the organizations, starting with those that would be above a limit.
     async fn describe_organizations(&self, state: &BillingState) -> Result<String, DbError> {
         let mut described = Vec::new();
@@ -73,6 +93,9 @@ impl LimitChange<'_> {
             let usage = state.db.organization_usage(*id).await?;
             let mut facts = vec![format!("clusters: {}", usage.clusters)];
             facts.extend(self.after.quotas(usage).iter().filter_map(describe_excess));
+            if self.forbids_public_links() && usage.public_links > 0 {
+                facts.push(format!("public links: {}", usage.public_links));
+            }
             described.push((facts.len() == 1, format!("{name} ({})", facts.join(", "))));
         }
         described.sort();

@@ -40,7 +40,7 @@ const RED: &str = "/api/v1/organizations/red";
 const HOUR: u64 = 3600;
 
 /// Gives the organization `red` a new plan, and returns an operator's credentials.
-async fn subscribe(harness: &Harness, limits: Value) -> TestCredentials {
+pub(super) async fn subscribe(harness: &Harness, limits: Value) -> TestCredentials {
     let operator = harness.operator_token().await;
     let plan = json!({"name": "small", "limits": limits});
     harness.send(&operator, "POST", "/api/v1/fleet/plans", Some(plan)).await.expect_status(201);
@@ -267,17 +267,17 @@ async fn statements_count_every_second_once(harness: &Harness) {
 }
 
 /// Sends an operator's requests about prices and about the bill of `red`.
-struct BillingClient<'a> {
+pub(super) struct BillingClient<'a> {
     harness: &'a Harness,
     operator: TestCredentials,
 }
 
 impl BillingClient<'_> {
-    async fn new(harness: &Harness) -> BillingClient<'_> {
+    pub(super) async fn new(harness: &Harness) -> BillingClient<'_> {
         BillingClient { harness, operator: harness.operator_token().await }
     }
 
-    async fn send(&self, method: &str, path: &str, body: Option<Value>, status: u16) -> Value {
+    pub(super) async fn send(&self, method: &str, path: &str, body: Option<Value>, status: u16) -> Value {
         self.harness
             .send(&self.operator, method, &format!("/api/v1/{path}"), body)
             .await
@@ -285,16 +285,16 @@ impl BillingClient<'_> {
             .body
     }
 
-    async fn patch(&self, path: &str, body: Value) {
+    pub(super) async fn patch(&self, path: &str, body: Value) {
         self.send("PATCH", path, Some(body), 200).await;
     }
 
-    async fn statement(&self, period: &str) -> Value {
+    pub(super) async fn statement(&self, period: &str) -> Value {
         self.send("GET", &format!("organizations/red/statements/{period}"), None, 200).await
     }
 
     /// Returns each line that costs something, as it reads on the bill.
-    async fn charges(&self, period: &str) -> Vec<String> {
+    pub(super) async fn charges(&self, period: &str) -> Vec<String> {
         let statement: BillingStatement = serde_json::from_value(self.statement(period).await).unwrap();
         let charged = statement.lines.iter().filter(|line| line.amount > 0.0);
         let text = |line: &StatementLine| {
@@ -306,7 +306,7 @@ impl BillingClient<'_> {
 }
 
 /// Adds a cluster, and starts its usage without waiting for the meter.
-async fn metered_cluster(harness: &Harness, organization: OrgId, name: &str) -> ClusterId {
+pub(super) async fn metered_cluster(harness: &Harness, organization: OrgId, name: &str) -> ClusterId {
     let id = harness.cluster(organization, name).await;
     harness.manager.state.db.record_levels(organization, &[(id, Vec::new())], harness.now()).await.unwrap();
     id

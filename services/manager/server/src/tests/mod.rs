@@ -43,6 +43,7 @@ mod invitations;
 mod isolation;
 mod lifecycle;
 mod limits;
+mod link_billing;
 mod machines;
 mod members;
 mod names;

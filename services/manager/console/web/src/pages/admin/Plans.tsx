@@ -18,8 +18,8 @@ import { useShardOptions } from "./Shards";
 /** Older usage is deleted. */
 const USAGE_RETENTION_MS = 800 * DAY * 1000;
 
-const limitFields = (plan?: string) =>
-  LIMITS.map(
+const limitFields = (plan?: string): FieldSpec[] => [
+  ...LIMITS.map(
     ([name, label, unit]): FieldSpec => ({
       name: `limits.${name}`,
       label,
@@ -27,13 +27,20 @@ const limitFields = (plan?: string) =>
       empty: unsetLimit(name, plan),
       ...(unit && { unit }),
     }),
-  );
+  ),
+  {
+    name: "limits.allow_public_links",
+    label: "Public links",
+    type: "switch",
+    hint: "Anyone can open a public link, under your domain. Leave this off for customers whom you do not know.",
+  },
+];
 
 function describeLimits(plan: BillingPlan) {
   const limits = limitFields().flatMap((field) =>
     describeValue(field, valueAt(plan, field.name)).map((text) => `${field.label}: ${text}`),
   );
-  return limits.length === 0 ? "None" : limits.map((limit) => <div key={limit}>{limit}</div>);
+  return limits.map((limit) => <div key={limit}>{limit}</div>);
 }
 
 const listFields: FieldSpec[] = [

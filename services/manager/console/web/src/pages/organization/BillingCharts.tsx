@@ -16,6 +16,7 @@ const meters = [
   ["Hibernated clusters", "control_plane_hibernated_seconds"],
   ["Machines", "machine_seconds"],
   ["Load balancers", "load_balancer_seconds"],
+  ["Links", "link_seconds"],
 ] as const;
 
 const seconds = (time: string) => Date.parse(time) / 1000;

@@ -12,6 +12,7 @@ export const LIMITS: readonly (readonly [string, string, string?])[] = [
   ["machines", "Machines"],
   ["vcpus", "Virtual CPUs"],
   ["load_balancers", "Load balancers"],
+  ["max_links", "Links"],
   ["volume_gib", "Volumes and snapshots", "GiB"],
   ["memory_mib", "Control plane memory", "MiB"],
   ["storage_mib", "Storage for objects", "MiB"],
@@ -81,5 +82,7 @@ export function priceFields(currency: string, types: readonly MachineType[]): Fi
     price("volume_gib_hour", "Volumes", "GiB-hour"),
     price("snapshot_gib_hour", "Volume snapshots", "GiB-hour"),
     price("backup_gib_hour", "Backups", "GiB-hour"),
+    price("link_hour", "Link"),
+    price("link_sent_gib", "Data sent through links", "GiB"),
   ];
 }
