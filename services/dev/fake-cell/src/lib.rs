@@ -270,6 +270,16 @@ impl FakeCell {
         let _ = self.state.health_changes.send(replica.health.clone());
     }
 
+    /// Tells the managers the digest of a cluster's trust in nodes.
+    pub fn set_node_trust_digest(&self, cluster: ClusterId, digest: u64) {
+        let mut replicas = self.state.replicas.lock();
+        let replica = replicas.entry(cluster.to_string()).or_default();
+        replica.health.cluster_id = empty_health(cluster).cluster_id;
+        replica.health.node_trust_digest = digest;
+        // Fails only if no manager is connected.
+        let _ = self.state.health_changes.send(replica.health.clone());
+    }
+
     /// Fixes the response to a method of any service, such as `DrainCluster`. The calls then have no effect.
     pub fn set_response(&self, method: &'static str, response: FakeResponse) {
         self.state.responses.lock().insert(method, response);

@@ -1,12 +1,13 @@
-//! Queries for the edges, and for the links as assignments have them.
+//! Queries for the edges' addresses, certificates and confirmations.
 //!
 //! Not here: an edge's membership in the fleet (`members`), and changes of links (`links`).
 
 use std::time::Duration;
 
 use base_clock::Timestamp;
-use base_ids::{ClusterId, FleetMemberId, Slug};
+use base_ids::{FleetMemberId, Slug};
 use fleet_model::link_directives::NodeTrustReport;
+use serde::{Deserialize, Serialize};
 
 use super::{DbError, DbTransaction, Document, ManagerDb, from_row, sql};
 
@@ -16,7 +17,16 @@ pub const EDGE_CONFIRMATION_INTERVAL: Duration = Duration::from_secs(30);
 /// An edge may miss two periodic confirmations, for example while its manager restarts.
 const NOT_FOLLOWING_AFTER: Duration = EDGE_CONFIRMATION_INTERVAL.saturating_mul(3);
 
-impl Document for NodeTrustReport {
+/// The last report of a cluster's cells about the certificates of its nodes.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct StoredNodeTrust {
+    /// The digest in the leader's health before the report was requested, or 0 if that is unknown.
+    pub digest: u64,
+    pub report: NodeTrustReport,
+}
+
+impl Document for StoredNodeTrust {
     const KIND: &'static str = "node trust";
     const MAX_PER_OWNER: i64 = 1;
 }
@@ -58,19 +68,6 @@ impl EdgeRow {
         self.confirmed_at.is_some_and(|confirmed_at| confirmed_at > since)
     }
 }
-
-/// The part of a link that its cluster's cells get.
-#[derive(Debug, Clone)]
-pub struct AssignedLinkRow {
-    pub id: String,
-    pub name: String,
-    pub label: String,
-    pub namespace: String,
-    pub service: String,
-    pub port: String,
-}
-
-from_row!(AssignedLinkRow { id, name, label, namespace, service, port });
 
 /// Makes the work queue send every cluster that has links its assignment again.
 pub(crate) async fn reassign_linked_clusters(tx: &mut DbTransaction) -> Result<(), DbError> {
@@ -138,13 +135,5 @@ impl ManagerDb {
     pub async fn record_missed_confirmation(&self, edge: &EdgeRow) -> Result<(), DbError> {
         let update = sql("UPDATE edges SET confirmed_ms = NULL WHERE id = $1 AND confirmed_ms = $2");
         self.run(update.bind(edge.id.to_string()).bind(edge.confirmed_at)).await.map(drop)
-    }
-
-    /// Returns the links of a cluster, ordered by name.
-    pub async fn assigned_links(&self, cluster: ClusterId) -> Result<Vec<AssignedLinkRow>, DbError> {
-        let select = sql(
-            "SELECT id, name, label, namespace, service, port FROM links WHERE cluster_id = $1 ORDER BY name",
-        );
-        self.all(select.bind(cluster)).await
     }
 }

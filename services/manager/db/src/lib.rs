@@ -104,7 +104,7 @@ pub use confirmation::{ConfirmationScope, PendingReplicaRow};
 pub use deletion::DeletionMode;
 pub use descriptors::{Adoption, ClusterDescriptor};
 pub use documents::{Document, DocumentOwner};
-pub use edges::{AssignedLinkRow, EDGE_CONFIRMATION_INTERVAL, EdgeReport, EdgeRow};
+pub use edges::{EDGE_CONFIRMATION_INTERVAL, EdgeReport, EdgeRow, StoredNodeTrust};
 pub use fleet_keys::{ManagerFleetKeys, RawDocument};
 pub use forks::{ForkOrigin, ForkRow, VolumeCopiesRow, volume_copy_operation};
 pub use idempotency::IdempotencyRowKey;

@@ -7,14 +7,14 @@
 
 use base_ids::{ClusterId, OrgId};
 use fleet_model::access::OperatorGrant;
-use fleet_model::link_directives::NodeTrustReport;
 use fleet_model::plan::{BillingPlan, Subscription};
 use fleet_model::security_policy::SecurityPolicy;
 use fleet_model::sso::ServiceAccount;
 
 use super::statement::dynamic_sql;
 use super::{
-    ConfirmationScope, CountRow, DbError, Document, IDENTITY_PROVIDER_KIND, ManagerDb, from_row, sql,
+    ConfirmationScope, CountRow, DbError, Document, IDENTITY_PROVIDER_KIND, ManagerDb, StoredNodeTrust,
+    from_row, sql,
 };
 
 /// The topic of the triggers' changes. A change names a cluster, or else an organization, or else concerns all links.
@@ -47,10 +47,10 @@ fn watched_tables() -> [(&'static str, String); 9] {
     let kinds = [
         BillingPlan::KIND,
         IDENTITY_PROVIDER_KIND,
-        NodeTrustReport::KIND,
         OperatorGrant::KIND,
         SecurityPolicy::KIND,
         ServiceAccount::KIND,
+        StoredNodeTrust::KIND,
         Subscription::KIND,
     ];
 

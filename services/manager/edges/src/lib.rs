@@ -9,10 +9,12 @@
 //! in `manager-lifecycle`).
 
 mod confirmation;
+mod entry;
 pub mod node_trust;
 mod publisher;
 mod queue;
 pub mod rpc;
+mod stream;
 mod table;
 
 use std::ops::Deref;

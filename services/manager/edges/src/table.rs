@@ -83,12 +83,15 @@ impl TableContent {
 }
 
 impl LinkTable {
-    pub(crate) fn set_site(&self, site: LinkSite) {
+    /// Returns true if the origin has changed.
+    pub(crate) fn set_site(&self, site: LinkSite) -> bool {
         let mut table = self.0.write();
+        let has_new_origin = table.site.origin != site.origin;
         if table.site != site {
             table.site = site;
             table.notify_subscribers(|unsent| unsent.has_site = true);
         }
+        has_new_origin
     }
 
     /// Replaces or removes the entry of a cluster. Returns true if that has changed the table.

@@ -12,7 +12,7 @@ use base_clock::Timestamp;
 use base_ids::ClusterId;
 use fleet_model::link_directives::{ClusterLinks, EdgeAddress, LinkDirective};
 use manager_core::time::saturating_add;
-use manager_db::{AssignedLinkRow, DbError, EdgeRow};
+use manager_db::{DbError, EdgeRow, LinkRow};
 
 use crate::LifecycleState;
 
@@ -71,7 +71,7 @@ pub async fn has_serving_edge(state: &LifecycleState) -> Result<bool, DbError> {
 /// Returns the links for a cluster's assignment. Call it after reading the cluster's row, whose generation rises with
 /// every change of the result.
 pub(crate) async fn cluster_links(state: &LifecycleState, id: ClusterId) -> Result<ClusterLinks, DbError> {
-    let links = state.db.assigned_links(id).await?;
+    let links = state.db.cluster_links(id).await?;
     if links.is_empty() {
         return Ok(ClusterLinks::default());
     }
@@ -80,13 +80,13 @@ pub(crate) async fn cluster_links(state: &LifecycleState, id: ClusterId) -> Resu
         return Ok(ClusterLinks::default());
     };
 
-    let to_directive = |link: AssignedLinkRow| LinkDirective {
-        id: link.id,
-        name: link.name,
+    let to_directive = |link: LinkRow| LinkDirective {
+        id: link.id.to_string(),
+        name: link.name.to_string(),
         url: origin.url(&link.label),
-        namespace: link.namespace,
-        service: link.service,
-        port: link.port,
+        namespace: link.target.namespace,
+        service: link.target.service,
+        port: link.target.port,
     };
     let to_address =
         |edge: EdgeRow| EdgeAddress { address: edge.report.node_address, key_hash: edge.report.key_hash };

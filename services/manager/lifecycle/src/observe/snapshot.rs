@@ -53,6 +53,7 @@ pub(super) struct ReplicaStatus {
     pub leader_term: u64,
     pub pools_digest: u64,
     pub usage_digest: u64,
+    pub node_trust_digest: u64,
     pub problems: TenantProblems,
 }
 
@@ -170,6 +171,7 @@ impl FleetSnapshot {
                 leader_term: health.leader_term,
                 pools_digest: health.pools_digest,
                 usage_digest: health.usage_digest,
+                node_trust_digest: health.node_trust_digest,
                 problems: health.problems.unwrap_or_default(),
             };
 

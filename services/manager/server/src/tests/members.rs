@@ -196,6 +196,7 @@ async fn authorization_of_every_method_and_every_caller() {
         ("provider", "Enrollment/"),
         ("dedicated", "Backup"),
         ("gateway", "Routing/"),
+        ("edge", "Links/"),
     ] {
         matrix.assert_admits_only(caller, |route| {
             route.starts_with("Enrollment/") || route.starts_with(service)

@@ -30,6 +30,8 @@ mod copies;
 mod deletion;
 mod departures;
 mod dry_runs;
+mod edges;
+mod fake_edge;
 mod fleet_key;
 mod fleet_sso;
 mod fork_steps;
