@@ -26,6 +26,11 @@ pub enum ManagerError {
     DomainInUse(String),
     #[error("clusters.domain must be a DNS name of at most 219 characters, not {0}")]
     InvalidDomain(String),
+    #[error(
+        "links cannot use {domain}, because browsers would let tenants' pages act on {host}; use a domain that is \
+         registered only for links"
+    )]
+    SharedLinkSite { domain: String, host: String },
     #[error("another cell named {0} is already registered; give this one a different name")]
     CellName(Slug),
     #[error("invalid mail settings: {0}")]

@@ -141,6 +141,7 @@ pub use sign_ups::{NewSignUp, SignUpRefusal};
 pub use statement::{DbTransaction, SqlStatement, Value, sql};
 pub use tokens::{MAX_TOKENS, NewToken, TokenRow, TokenScope};
 pub use turns::OpenTransaction;
+pub use users::SessionRow;
 pub use webhooks::PendingEvent;
 pub use workflows::WorkflowStart;
 

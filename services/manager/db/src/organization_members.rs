@@ -247,6 +247,19 @@ impl ManagerDb {
         .await
     }
 
+    /// Deletes an invitation and its member, unless it has been accepted or replaced.
+    pub async fn withdraw_invitation(&self, id: &str) -> Result<(), DbError> {
+        let mut tx = self.begin().await?;
+        for statement in [
+            "DELETE FROM members WHERE invited = 1 AND (organization_id, user_id) IN
+                 (SELECT organization_id, user_id FROM invitations WHERE id = $1)",
+            "DELETE FROM invitations WHERE id = $1",
+        ] {
+            tx.run(sql(statement).bind(id)).await?;
+        }
+        tx.commit().await
+    }
+
     /// Returns true if the user has an invitation to the organization that they can still accept.
     pub async fn has_invitation(
         &self,

@@ -10,7 +10,8 @@ use std::collections::BTreeSet;
 use base_clock::Timestamp;
 use base_ids::{ClusterId, OrgId};
 use fleet_model::access::{
-    ADMINS_GROUP, AccessEntries, CLUSTER_TOKENS_GROUP, DEVELOPERS_GROUP, OperatorGrant, VIEWERS_GROUP,
+    ADMINS_GROUP, AccessEntries, AccessEntry, AccessPolicy, CLUSTER_TOKENS_GROUP, DEVELOPERS_GROUP,
+    OperatorGrant, VIEWERS_GROUP,
 };
 use fleet_model::authentication::SourceAllowList;
 use fleet_model::{Cluster, Organization, Role};
@@ -80,6 +81,54 @@ pub enum AccessScope {
     WholeCluster,
 }
 
+/// The default has no namespace.
+impl Default for AccessScope {
+    fn default() -> AccessScope {
+        AccessScope::Namespaces(BTreeSet::new())
+    }
+}
+
+impl AccessScope {
+    fn of(entries: &[&AccessEntry]) -> AccessScope {
+        if entries.iter().any(|entry| entry.namespaces.is_empty()) {
+            return AccessScope::WholeCluster;
+        }
+        AccessScope::Namespaces(entries.iter().flat_map(|entry| &entry.namespaces).cloned().collect())
+    }
+
+    pub fn contains(&self, namespace: &str) -> bool {
+        match self {
+            AccessScope::Namespaces(names) => names.contains(namespace),
+            AccessScope::WholeCluster => true,
+        }
+    }
+
+    pub fn is_empty(&self) -> bool {
+        matches!(self, AccessScope::Namespaces(names) if names.is_empty())
+    }
+}
+
+/// Returns the part of a cluster in which the caller's role and access entries give at least `policy`.
+pub fn scope_with(entries: &AccessEntries, caller: &Caller, role: Role, policy: AccessPolicy) -> AccessScope {
+    match role {
+        Role::Admin | Role::Operator => AccessScope::WholeCluster,
+        Role::Metrics | Role::Billing => AccessScope::default(),
+        Role::Viewer if policy != AccessPolicy::View => AccessScope::default(),
+        Role::Viewer if caller.is_support() => AccessScope::WholeCluster,
+        Role::Guest | Role::Viewer | Role::Developer => {
+            let mut own = entries.applying_to(&caller.name(), &groups_of_role(caller, role));
+            own.retain(|entry| entry.policy.includes(policy));
+            AccessScope::of(&own)
+        }
+    }
+}
+
+/// Returns true if the caller has admin rights on the whole cluster.
+pub fn is_cluster_admin(entries: &AccessEntries, caller: &Caller, role: Role) -> bool {
+    role >= Role::Admin
+        || (role == Role::Developer && entries.makes_admin(&caller.name(), &groups_of_role(caller, role)))
+}
+
 /// Checks that the caller has the access that an action needs, and returns the part of the cluster that they may view.
 ///
 /// # Errors
@@ -111,26 +160,19 @@ fn scope_from_entries(
     role: Role,
     need: ClusterNeed,
 ) -> Result<AccessScope, ApiError> {
-    let name = caller.name();
-    let groups = groups_of_role(caller, role);
-    let own = entries.applying_to(&name, &groups);
+    let own = entries.applying_to(&caller.name(), &groups_of_role(caller, role));
     if own.is_empty() {
         return Err(ApiError::Forbidden(
             "this action requires access to the cluster; ask an admin of the organization for an access entry",
         ));
     }
 
-    let is_admin = role == Role::Developer && entries.makes_admin(&name, &groups);
-    if matches!(need, ClusterNeed::Admin | ClusterNeed::Data) && !is_admin {
+    if matches!(need, ClusterNeed::Admin | ClusterNeed::Data) && !is_cluster_admin(entries, caller, role) {
         return Err(ApiError::Forbidden(
             "this action requires admin rights on the whole cluster; ask an admin of the organization for an access entry",
         ));
     }
-
-    if own.iter().any(|entry| entry.namespaces.is_empty()) {
-        return Ok(AccessScope::WholeCluster);
-    }
-    Ok(AccessScope::Namespaces(own.iter().flat_map(|entry| &entry.namespaces).cloned().collect()))
+    Ok(AccessScope::of(&own))
 }
 
 /// Checks the conditions for reaching a cluster's objects or getting its credentials: an allowed source, and for an
@@ -146,7 +188,8 @@ pub async fn require_data_access(
     require_allowed_source(caller, cluster)
 }
 
-pub(crate) fn require_allowed_source(caller: &Caller, cluster: &Cluster) -> Result<(), ApiError> {
+/// Fails with `SourceNotAllowed` unless the caller's address is among the cluster's allowed sources.
+pub fn require_allowed_source(caller: &Caller, cluster: &Cluster) -> Result<(), ApiError> {
     let sources = SourceAllowList::new(&cluster.spec.settings.allowed_sources);
     match caller.address {
         Some(address) if !sources.allows(address) => Err(ApiError::SourceNotAllowed(address)),

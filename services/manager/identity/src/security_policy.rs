@@ -9,6 +9,7 @@
 //! and the rule against locking the organization out (`security_policy` in `manager-db`).
 
 use base_ids::UserId;
+use fleet_model::gates::Gate;
 use fleet_model::security_policy::{SecurityPolicy, SignInRequirement};
 use fleet_model::{Organization, merge_patch};
 use futures::future::BoxFuture;
@@ -58,6 +59,11 @@ async fn store(
     for _ in 0..MAX_PATCH_ATTEMPTS {
         let before = state.db.security_policy(organization.id).await?;
         let after = merge_patch::patched(&before, patch)?;
+        if after.forbid_public_links && !state.settings().allows(Gate::Links) {
+            let reason =
+                "forbid_public_links is not available until the operator has finalized the fleet's upgrade";
+            return Err(ApiError::Conflict(reason.to_owned()));
+        }
         if after.require_grant_approval && state.own_organization.get() == Some(&organization.name) {
             let reason = "this is the operator's own organization, in which operators need no grants";
             return Err(ApiError::Conflict(reason.to_owned()));

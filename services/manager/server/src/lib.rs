@@ -14,6 +14,7 @@
 //! | `identity` | authentication, accounts, single sign-on | `core` |
 //! | `lifecycle` | clusters, node pools, calls to cells, routes | `core` |
 //! | `billing` | plans, metering, statements | `lifecycle` |
+//! | `links` | rights to links, sharing, sessions | `identity` |
 //! | `edges` | the link table, and its confirmation by edges | `links` |
 //! | `recovery` | disaster recovery, copies of the database | `lifecycle` |
 //! | `operations` | members, replica placement | `recovery` |

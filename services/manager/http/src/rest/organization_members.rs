@@ -6,14 +6,12 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::{Extension, Json};
 use fleet_model::{CreateMember, Member, Page, Role, UpdateMember};
+use manager_core::CoreState;
 use manager_core::changefeed::announce_access_change;
-use manager_core::problem::{ApiError, concurrent_modification};
-use manager_core::time::saturating_add;
-use manager_core::{CoreState, secret};
-use manager_db::{DbError, InviteOutcome, MAX_MEMBERS, MemberChangeOutcome, NewInvitation};
-use manager_identity::accounts::{INVITATION_LIFETIME, send_invitation};
+use manager_core::problem::ApiError;
+use manager_db::MemberChangeOutcome;
 use manager_identity::cluster_access::admit_lasting_access;
-use manager_identity::invitations::{conceal_account, find_member};
+use manager_identity::invitations::{InvitationRequest, conceal_account, find_member, invite};
 use manager_lifecycle::LifecycleState;
 
 use super::ApiResult;
@@ -53,47 +51,9 @@ pub(super) async fn create(
 ) -> ApiResult<(StatusCode, Json<Member>)> {
     check_member_role(request.role)?;
 
-    let new_secret = secret::generate(secret::INVITATION_PREFIX);
-    // A member gets no message. The transaction below reports the conflict.
-    let member = match state.db.user_by_email(&request.email).await? {
-        Some(row) => state.db.member(ctx.organization.id, row.user.id).await?,
-        None => None,
-    };
-    let mailed = member.is_none_or(|member| member.invited)
-        && send_invitation(&state, &ctx.caller, &ctx.organization, &request.email, &new_secret.plaintext)
-            .await?;
-
-    let now = state.now();
-    let invitation = NewInvitation {
-        id: &new_secret.id,
-        secret_hash: &new_secret.hash,
-        created_by: ctx.caller.responsible_user(),
-        created_by_token: ctx.caller.token_id(),
-        mailed,
-        expires_at: saturating_add(now, INVITATION_LIFETIME),
-    };
-
-    let organization = &ctx.organization;
-    let conflict = |reason: String| Err(ApiError::Conflict(reason));
-    match state.db.invite(organization.id, &request.email, request.role, &invitation, now).await {
-        Ok(InviteOutcome::Done(member)) => {
-            // An admin who knew the code could accept it, and so take someone else's address.
-            let code = state.mail.reveals_codes(ctx.caller.is_operator()).then_some(new_secret.plaintext);
-            let invitation_folder = state.mail.directory().map(|path| path.display().to_string());
-            let member =
-                Member { invitation: code, invitation_folder, ..conceal_account(organization.id, *member) };
-            Ok((StatusCode::CREATED, Json(member)))
-        }
-        Ok(InviteOutcome::IsMember) => {
-            conflict(format!("{} is already a member of {}", request.email, organization.name))
-        }
-        Ok(InviteOutcome::TooMany) => {
-            Err(ApiError::quota_exceeded(format!("an organization can have at most {MAX_MEMBERS} members")))
-        }
-        Ok(InviteOutcome::InviterRemoved) => Err(ApiError::NotFound("organization")),
-        Err(DbError::Constraint) => Err(concurrent_modification()),
-        Err(error) => Err(error.into()),
-    }
+    let invitation = InvitationRequest { email: &request.email, role: request.role, link: None };
+    let (_, member) = invite(&state, &ctx.caller, &ctx.organization, invitation).await?;
+    Ok((StatusCode::CREATED, Json(member)))
 }
 
 #[utoipa::path(patch, path = "/api/v1/organizations/{organization}/members/{user}", request_body = UpdateMember,
@@ -129,7 +89,7 @@ pub(super) async fn update(
 #[utoipa::path(delete, path = "/api/v1/organizations/{organization}/members/{user}",
     operation_id = "delete_member",
     params(("organization" = String, Path), ("user" = String, Path, format = "uuid")),
-    responses((status = 204, description = "The member is removed. Their access entries and the tokens that they created in this organization are deleted. \
+    responses((status = 204, description = "The member is removed. Their access entries, their shares of links and the tokens that they created in this organization are deleted. \
      Kubeconfigs issued to the member or to those tokens are revoked."),
         (status = 409, description = "The last admin cannot be removed, nor the last one that the security policy needs.")))]
 pub(super) async fn delete(

@@ -6,7 +6,7 @@
 //! An invited operator is only a link. A user row with that role and no password could be claimed through an
 //! organization's invitation.
 //!
-//! Not here: invitations to an organization (`rest/organization_members.rs`), and checking passwords (`auth`).
+//! Not here: invitations to an organization (`invitations`), and checking passwords (`auth`).
 
 pub mod sign_up;
 pub mod totp;
@@ -14,6 +14,7 @@ pub mod totp;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use base_ids::Slug;
 use base_net::eviction::client_network;
 use fleet_model::{EmailAddress, Organization, SecretString};
 use futures::future::BoxFuture;
@@ -172,15 +173,16 @@ pub async fn find_link(
     Ok(link.filter(|link| link.secret_hash == secret::hash(text) && link.expires_at > state.now()))
 }
 
-/// Sends the invitation `code` for an organization. Returns false if the fleet has no mail.
+/// Sends the invitation `code` for an organization, or for its link `shared_link`. Returns false if the fleet has no mail.
 ///
 /// # Errors
 /// `RateLimited`, or `Unavailable` if the message was not accepted.
-pub fn send_invitation<'a>(
+pub(crate) fn send_invitation<'a>(
     state: &'a CoreState,
     caller: &'a Caller,
     organization: &'a Organization,
     email: &'a EmailAddress,
+    shared_link: Option<&'a Slug>,
     code: &'a str,
 ) -> BoxFuture<'a, Result<bool, ApiError>> {
     Box::pin(async move {
@@ -199,8 +201,13 @@ pub fn send_invitation<'a>(
         let name = &organization.name;
         let subject = format!("Invitation to {name} on {}", state.branding().name);
         let sender = describe_sender(caller);
-        let introduction =
-            format!("{sender}You are invited to the organization {name}. Open this link to accept:");
+        let introduction = match shared_link {
+            Some(link) => format!(
+                "{sender}The organization {name} has shared its application {link} with you. Open this link to \
+                 accept, and to go there:"
+            ),
+            None => format!("{sender}You are invited to the organization {name}. Open this link to accept:"),
+        };
         let message = LinkMessage {
             subject: &subject,
             introduction: &introduction,

@@ -22,7 +22,7 @@ use futures::future::BoxFuture;
 use manager_core::problem::ApiError;
 use manager_core::time::saturating_add;
 use manager_core::{CoreState, secret};
-use manager_db::{DbError, NewToken, TokenRow};
+use manager_db::{DbError, NewToken, SessionRow, TokenRow};
 use sha2::{Digest, Sha256};
 
 use crate::cluster_access::require_allowed_source;
@@ -191,13 +191,16 @@ impl Caller {
         }
     }
 
-    /// Returns the time for which the caller's session or token can still be valid.
-    fn remaining_lifetime(&self, now: Timestamp) -> Duration {
-        let ends_at = match &self.principal {
+    /// Returns the time until which the caller's session or token can be valid.
+    pub fn ends_at(&self) -> Timestamp {
+        match &self.principal {
             CallerPrincipal::Person { session_ends_at, .. } => *session_ends_at,
             CallerPrincipal::Token { token, .. } => token.expires_at.unwrap_or(Timestamp::MAX),
-        };
-        Duration::try_from(ends_at.duration_since(now)).unwrap_or_default()
+        }
+    }
+
+    fn remaining_lifetime(&self, now: Timestamp) -> Duration {
+        Duration::try_from(self.ends_at().duration_since(now)).unwrap_or_default()
     }
 
     /// Returns the user whose permissions the caller acts with: the signed-in user or the token's creator.
@@ -287,6 +290,28 @@ pub fn authenticate<'a>(
     })
 }
 
+/// Returns the caller whose [`Caller::key`] was stored earlier, with their present roles. Returns `None` if that session
+/// or token has ended. This does not count as a use of the session.
+///
+/// The result lacks the credential's secret, so it is of no use for [`Caller::encryption_key`] and [`current_role`].
+pub fn find_by_key<'a>(state: &'a CoreState, key: &'a str) -> BoxFuture<'a, Result<Option<Caller>, DbError>> {
+    Box::pin(async move {
+        match key.split_once(':') {
+            Some(("session", id)) => match state.db.session(id).await? {
+                Some(row) if row.expires_at > state.now() => {
+                    session_caller(state, "", id, row).await.map(Some)
+                }
+                _ => Ok(None),
+            },
+            Some(("token", id)) => match state.db.token(id).await? {
+                Some(row) => token_caller(state, "", row).await,
+                None => Ok(None),
+            },
+            _ => Ok(None),
+        }
+    })
+}
+
 /// Bounds of the interval at which the caller of a long-running response is authenticated again. The maximum covers
 /// changes that were not announced. The minimum limits the load that many announcements can cause.
 const MIN_RECHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -359,9 +384,7 @@ async fn find_session(
     if row.secret_hash != secret::hash(secret) || row.expires_at <= now {
         return Ok(None);
     }
-    let lifetime = if row.is_linked { crate::sso::provider::SESSION_LIFETIME } else { MAX_SESSION_LIFETIME };
-    let session_ends_at = saturating_add(row.created_at, lifetime);
-    let expires_at = saturating_add(now, SESSION_IDLE_TIMEOUT).min(session_ends_at);
+    let expires_at = saturating_add(now, SESSION_IDLE_TIMEOUT).min(session_end(&row));
     if row.expires_at.saturating_add(SESSION_EXTENSION_STEP).is_ok_and(|due| due <= expires_at) {
         match state.db.extend_session(id, expires_at).await {
             // The session is still valid, and reading needs no space.
@@ -369,7 +392,22 @@ async fn find_session(
             Err(error) => return Err(error),
         }
     }
+    session_caller(state, credential, id, row).await.map(Some)
+}
 
+/// Returns the time at which a session ends even if it is used.
+fn session_end(row: &SessionRow) -> Timestamp {
+    let lifetime = if row.is_linked { crate::sso::provider::SESSION_LIFETIME } else { MAX_SESSION_LIFETIME };
+    saturating_add(row.created_at, lifetime)
+}
+
+async fn session_caller(
+    state: &CoreState,
+    credential: &str,
+    id: &str,
+    row: SessionRow,
+) -> Result<Caller, DbError> {
+    let session_ends_at = session_end(&row);
     let memberships =
         if row.staff_role.is_some() { Vec::new() } else { state.db.policy_memberships(row.user.id).await? };
     let mut unmet_requirements: Vec<(OrgId, SignInRequirement)> = memberships
@@ -379,7 +417,7 @@ async fn find_session(
     let has_second_factor = !unmet_requirements.is_empty() && state.db.has_second_factor(row.user.id).await?;
     unmet_requirements.retain(|(_, requirement)| !requirement.admits_account(has_second_factor));
 
-    Ok(Some(Caller {
+    Ok(Caller {
         staff_role: row.staff_role,
         organizations: memberships.into_iter().map(|member| (member.organization, member.role)).collect(),
         unmet_requirements,
@@ -393,7 +431,7 @@ async fn find_session(
             is_linked: row.is_linked,
         },
         credential: SecretString::new(credential.trim()),
-    }))
+    })
 }
 
 async fn find_token(
@@ -402,9 +440,14 @@ async fn find_token(
     id: &str,
     secret: &str,
 ) -> Result<Option<Caller>, DbError> {
-    let Some(row) = state.db.token(id).await? else { return Ok(None) };
-    let is_expired = row.token.expires_at.is_some_and(|expires| expires <= state.now());
-    if row.secret_hash != secret::hash(secret) || is_expired {
+    match state.db.token(id).await? {
+        Some(row) if row.secret_hash == secret::hash(secret) => token_caller(state, credential, row).await,
+        _ => Ok(None),
+    }
+}
+
+async fn token_caller(state: &CoreState, credential: &str, row: TokenRow) -> Result<Option<Caller>, DbError> {
+    if row.token.expires_at.is_some_and(|expires| expires <= state.now()) {
         return Ok(None);
     }
     let Some(role) = row.effective_role() else { return Ok(None) };
