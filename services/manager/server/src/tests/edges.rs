@@ -30,7 +30,6 @@ scenarios!(with_site:
     a_revocation_has_reached_the_edge_when_it_returns,
     changes_that_nobody_waits_for_reach_the_edge,
     an_edge_that_is_down_is_named_until_it_returns,
-    a_manager_without_its_database_changes_no_table,
     node_trust_follows_the_cell,
     assignments_follow_the_links_and_the_edges,
     a_report_is_stored_and_checked,
@@ -241,7 +240,9 @@ async fn an_edge_that_is_down_is_named_until_it_returns(site: &mut Site) {
     fixture.fleet.harness.stop().await;
 }
 
-async fn a_manager_without_its_database_changes_no_table(site: &mut Site) {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_manager_without_its_database_changes_no_table() {
+    let mut site = Site::new(None);
     let fixture = Box::pin(LinkFixture::start(site.database())).await;
     fixture
         .edge
