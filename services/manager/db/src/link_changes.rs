@@ -125,7 +125,8 @@ fn postgres_trigger(table: &str, query: &str) -> String {
                  ELSE
                      changed := NEW;
                  END IF;
-                 PERFORM append_change('{LINKS_TOPIC}', affected.organization_id, affected.cluster_id, NULL) FROM ({}) affected;
+                 PERFORM append_change('{LINKS_TOPIC}', affected.organization_id, affected.cluster_id, NULL)
+                     FROM ({}) affected;
                  RETURN NULL;
              END $$;
 

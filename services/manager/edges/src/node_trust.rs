@@ -99,7 +99,7 @@ async fn fetch(state: &LifecycleState, cluster: &Cluster, digest: u64) -> Result
         let size = report_bytes(&report);
         if size > MAX_REPORT_BYTES {
             // Leaving out revocations would admit revoked nodes.
-            tracing::error!(cluster = %cluster.id, size, "the cluster has too many revoked nodes; edges admit none of its nodes");
+            tracing::error!(cluster = %cluster.id, size, "too many revoked nodes; edges admit no node");
             report = NodeTrustReport::default();
         }
 
