@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use base_poll::Wait;
 use dev_testkit::{ApiClient, FleetOptions, Kubeconfig, Kubectl, TestFleet};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 /// The exit code and output of one CLI command.
 #[derive(Debug)]
@@ -173,6 +173,12 @@ fn an_old_client_is_warned() -> Result<()> {
     with_developer(warning_about_the_version)
 }
 
+#[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
+fn a_link_is_shared_forked_and_turned_off() -> Result<()> {
+    with_developer(link_lifecycle)
+}
+
 fn start_fleet() -> Result<TestFleet> {
     let extra_args = vec!["--local-machines-for=acme".to_owned()];
     TestFleet::start(FleetOptions { demo: false, extra_args, ..FleetOptions::default() })
@@ -192,12 +198,17 @@ fn add_developer(fleet: &TestFleet) -> Result<()> {
 
     let ann = CliUser::new(fleet, "ann")?;
     std::fs::write(ann.home.join("invitation"), invited["invitation"].as_str().context("no invitation")?)?;
+    accept_invitation(&ann)
+}
+
+/// Signs in with the code in the user's file `invitation`.
+fn accept_invitation(user: &CliUser<'_>) -> Result<()> {
     let accept = format!(
         "login https://{} --invitation-file invitation --name Ann --password-stdin --ca-file {}",
-        fleet.manager,
-        fleet.data().join("fleet-ca.pem").display()
+        user.fleet.manager,
+        user.fleet.data().join("fleet-ca.pem").display()
     );
-    ann.run_with(&accept, Some("correct horse battery staple\n"))?.ok().map(drop)
+    user.run_with(&accept, Some("correct horse battery staple\n"))?.ok().map(drop)
 }
 
 fn operator(fleet: &TestFleet) -> Result<CliUser<'_>> {
@@ -469,6 +480,63 @@ fn cluster_lifecycle(fleet: &TestFleet) -> Result<()> {
     Ok(())
 }
 
+fn link_lifecycle(fleet: &TestFleet) -> Result<()> {
+    let ann = CliUser::new(fleet, "ann")?;
+    let operator = operator(fleet)?;
+    let web = || ann.run("link get web --cluster shop -o json")?.json();
+    ann.run("cluster create shop")?.ok()?;
+
+    // The Service does not exist, which is only a warning.
+    let created = ann.run("link create web --cluster shop --service web/api:80 --share Bob@example.com")?;
+    ensure!(created.err.contains("cannot serve yet"), "{created:?}");
+    ensure!(created.err.contains("Invited bob@example.com"), "{created:?}");
+    let link = web()?;
+    let url = link["url"].as_str().context("no URL")?;
+    assert_eq!(created.ok()?, format!("{url}\n"));
+    assert_eq!(link["status"]["serving"], false);
+
+    // The guest sees the link and gets a token for it, but nothing of its cluster.
+    let bob = CliUser::new(fleet, "bob")?;
+    std::fs::write(bob.home.join("invitation"), latest_mailed_code(fleet)?)?;
+    accept_invitation(&bob)?;
+    ensure!(bob.run("link list")?.ok()?.contains(url));
+    let token = bob.run("link token web --cluster shop --expires-in 15m")?.ok()?;
+    ensure!(token.starts_with("rsl_") && token.lines().count() == 1, "{token}");
+    assert_eq!(bob.run("link get web --cluster shop")?.code, 3);
+
+    operator.run("fleet grant create --reason test --org acme")?.ok()?;
+    let forked = operator.run("cluster fork shop --name pr --with-link-guests --org acme")?.ok()?;
+    let copy = bob.run("link list -o json")?.json()?;
+    let copy = copy["items"].as_array().and_then(|links| links.iter().find(|link| link["cluster"] == "pr"));
+    let copy_url = copy.and_then(|link| link["url"].as_str()).context("the guest has no link to the fork")?;
+    ensure!(copy_url != url && forked.contains(copy_url), "{forked}");
+
+    // Concurrent changes neither lose a share nor bring one back.
+    ann.run("link unshare web bpb@example.com --cluster shop")?.fails(3, "not shared")?;
+    let mut running = Vec::new();
+    for change in ["share web cat", "unshare web Bob", "share web dan", "share web eve"] {
+        running.push(ann.command(&format!("link {change}@example.com --cluster shop"))?.spawn()?);
+    }
+    for mut child in running {
+        ensure!(child.wait()?.success());
+    }
+    assert_eq!(web()?["shared_with"], json!(["cat@example.com", "dan@example.com", "eve@example.com"]));
+    ensure!(!bob.run("link list")?.ok()?.contains(url));
+
+    ann.run("link update web --cluster shop --service web/api:http")?.ok()?;
+    ensure!(ann.run("link list --cluster shop")?.ok()?.contains("web/api:http"));
+
+    ensure!(operator.run(&format!("fleet link list --host {url}"))?.ok()?.contains("acme"));
+    operator.run(&format!("fleet link disable {url} --reason phishing --yes"))?.ok()?;
+    assert_eq!(web()?["status"]["problem"], "disabled");
+    operator.run(&format!("fleet link enable {url}"))?.ok()?;
+    assert_eq!(web()?["disabled_reason"], Value::Null);
+
+    ann.run("link delete web --cluster shop")?.fails(2, "--yes")?;
+    ann.run("link delete web --cluster shop --yes")?.ok()?;
+    operator.run(&format!("fleet link enable {url}"))?.fails(3, "there is no link")
+}
+
 /// Returns the code in the link of the newest message. The names of the files sort by time.
 fn latest_mailed_code(fleet: &TestFleet) -> Result<String> {
     let files = std::fs::read_dir(fleet.data().join("mail"))?.flatten().map(|entry| entry.path());
@@ -572,9 +640,9 @@ fn kubeconfig_is_revoked_with_its_owner(fleet: &TestFleet) -> Result<()> {
     // Requiring approval ends the operator's access, until an admin approves a new grant.
     cat.run("org security update --require-sign-in second-factor")?.fails(5, "lock you out")?;
     let policy = cat
-        .run("org security update --require-sign-in none --require-grant-approval true -o json")?
+        .run("org security update --require-sign-in none --require-grant-approval true --forbid-public-links true -o json")?
         .json()?;
-    ensure!(policy["require_grant_approval"] == true, "{policy}");
+    ensure!(policy["require_grant_approval"] == true && policy["forbid_public_links"] == true, "{policy}");
     expect_unauthorized(&operator_kubeconfig)?;
     let grant =
         operator.run("fleet grant create --cluster kept --reason again --org acme -o json")?.json()?;
