@@ -84,6 +84,9 @@ pub fn of_organization<'a>(
             node_pool: node_pool(),
             providers,
             machines_refusal,
+            // The REST layer adds these from `manager-links`.
+            links_refusal: None,
+            public_links_refusal: None,
         })
     })
 }

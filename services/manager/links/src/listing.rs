@@ -3,12 +3,12 @@
 use std::collections::HashMap;
 
 use base_ids::ClusterId;
-use fleet_model::link::{HostedLink, LinkSummary, OrganizationLink};
-use fleet_model::{Cluster, Organization};
+use fleet_model::link::{HostedLink, LinkSummary, OrganizationLink, PreviewLink};
+use fleet_model::{Cluster, Organization, Role};
 use futures::future::BoxFuture;
 use manager_core::CoreState;
 use manager_core::problem::ApiError;
-use manager_db::{DbError, LinkRow};
+use manager_db::{DbError, InvitationRow, LinkRow};
 use manager_identity::auth::Caller;
 
 use crate::policy::{self, PublicLinkRules};
@@ -92,6 +92,25 @@ async fn openable(
         openable.insert(cluster.id, rows.into_iter().map(to_link).collect());
     }
     Ok(openable)
+}
+
+/// Returns the links that a fork of `source` would get.
+pub async fn preview_fork(state: &CoreState, source: ClusterId) -> Result<Vec<PreviewLink>, DbError> {
+    let to_preview =
+        |row: LinkRow| PreviewLink { name: row.name, target: row.target, guests: row.shared_with };
+    Ok(state.db.cluster_links(source).await?.into_iter().map(to_preview).collect())
+}
+
+/// Returns the address to which a guest goes after accepting their invitation, if a link is shared with them.
+pub async fn url_for_invitation(
+    state: &CoreState,
+    invitation: &InvitationRow,
+) -> Result<Option<String>, DbError> {
+    let Some(origin) = policy::origin(state).ok().filter(|_| invitation.role == Role::Guest) else {
+        return Ok(None);
+    };
+    let link = state.db.last_shared_link(&invitation.organization, invitation.user.email.as_str()).await?;
+    Ok(link.map(|link| origin.url(&link.label)))
 }
 
 /// Returns the link with this host name, which may also be given as a URL.

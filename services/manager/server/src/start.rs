@@ -41,6 +41,7 @@ async fn start_manager(
     clock: SharedClock,
     tasks: TaskGroup,
 ) -> Result<Manager, ManagerError> {
+    manager_links::policy::check_site(&config)?;
     let db = ManagerDb::open(&config.database).await?;
     ownership::start::confine_drill(&db, &mut config).await?;
     let time = TimeKeeper::open(clock.clone(), &db, config.compare_clocks).await?;

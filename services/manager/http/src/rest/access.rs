@@ -2,7 +2,7 @@
 //!
 //! It identifies the caller, loads the resources named in the path, compares the caller's role with the
 //! route's [`RequiredAccess`], and stores the results for the handler. A [`ClusterContext`] comes only from
-//! [`OrganizationContext::into_cluster`], which applies the cluster's access entries.
+//! [`OrganizationContext::into_cluster`], which applies the cluster's access entries, or from the share of a link.
 
 use std::sync::Arc;
 
@@ -304,6 +304,7 @@ async fn check_caller(
         }
         RequiredAccess::Cluster(_)
         | RequiredAccess::ClusterApi(_)
+        | RequiredAccess::ClusterOrShare
         | RequiredAccess::ClusterAdmin
         | RequiredAccess::ClusterData => {
             let (organization, role) = visible_organization(state, &caller, organization).await?;
@@ -337,9 +338,19 @@ async fn check_cluster(
     let (min_role, need) = match required {
         RequiredAccess::Cluster(role) => (role, ClusterNeed::Entry),
         RequiredAccess::ClusterApi(role) => (role, ClusterNeed::Api),
+        RequiredAccess::ClusterOrShare => (Role::Viewer, ClusterNeed::Entry),
         RequiredAccess::ClusterAdmin => (Role::Developer, ClusterNeed::Admin),
         _ => (Role::Developer, ClusterNeed::Data),
     };
+
+    if required == RequiredAccess::ClusterOrShare && !context.caller.is_staff() {
+        let principal = context.caller.name().to_ascii_lowercase();
+        if state.db.cluster_links(cluster.id).await?.iter().any(|link| link.shared_with.contains(&principal))
+        {
+            let OrganizationContext { caller, organization, role } = context;
+            return Ok(ClusterContext { caller, organization, role, cluster, scope: AccessScope::default() });
+        }
+    }
 
     // A guest must not learn the names of the organization's other clusters.
     if context.role == Role::Guest {

@@ -17,7 +17,7 @@ use fleet_model::audit::ManagementAuditEvent;
 use fleet_model::{Actor, ActorKind, merge_patch};
 use manager_core::CoreState;
 use manager_core::problem::ApiError;
-use manager_db::DbError;
+use manager_db::{DbError, LinkRow};
 use manager_events::webhooks;
 use manager_identity::auth::{self, Caller};
 use manager_lifecycle::operations::with_actor;
@@ -55,10 +55,14 @@ struct AuditedCall {
     /// The organization and the cluster in the path.
     organization: Option<OrgId>,
     cluster: Option<ClusterId>,
-    /// False for the routes of accounts, whose secret fields have ordinary names.
+    /// False for the routes of accounts and of sign-ins, whose secret fields have ordinary names.
     has_diff: bool,
     method: Method,
 }
+
+/// The link that a request concerns although its path names no organization, as an extension of the response.
+#[derive(Clone)]
+pub(super) struct AuditedLink(pub(super) LinkRow);
 
 impl PriorRepresentation {
     /// Gives the audit log the earlier state of a resource that has no GET handler.
@@ -103,7 +107,8 @@ async fn run_audited(state: &CoreState, route: &str, request: Request, next: Nex
 
     let anonymous =
         || Actor { kind: ActorKind::Unknown, name: "anonymous".to_owned(), operator: false, address };
-    let has_diff = caller.is_some() && !route.starts_with("/api/v1/session");
+    let has_diff =
+        caller.is_some() && !route.starts_with("/api/v1/session") && route != "/api/v1/link-sessions";
     let request_json = serde_json::from_slice::<Value>(&body).ok().filter(|_| has_diff);
     let event = ManagementAuditEvent {
         id: Uuid::now_v7().to_string(),
@@ -229,6 +234,13 @@ async fn complete(
     if event.action == "clusters.create" {
         call.cluster = body["id"].as_str().and_then(|id| id.parse().ok());
         event.cluster = body["name"].as_str().map(str::to_owned);
+    }
+
+    if let Some(AuditedLink(link)) = response.extensions.get::<AuditedLink>() {
+        call.organization = Some(link.organization_id);
+        call.cluster = Some(link.cluster_id);
+        event.cluster = Some(link.cluster.to_string());
+        event.target = Some(link.name.to_string());
     }
 
     let mut organizations = Vec::from_iter(call.organization);

@@ -48,7 +48,7 @@ pub(super) fn request_kind(method: &Method, route: &str) -> RequestKind {
     let is_removal = method == Method::DELETE || route.ends_with("/{grant}/revoke");
     if method.is_safe() || is_removal || super::routes::is_dry_run(route) {
         RequestKind::ReadOrRemoval
-    } else if route.ends_with("/{cluster}/token") || route.ends_with("/estimates") {
+    } else if ["/{cluster}/token", "/{link}/tokens", "/estimates"].iter().any(|end| route.ends_with(end)) {
         RequestKind::Transient
     } else {
         RequestKind::Change

@@ -14,7 +14,7 @@ use fleet_model::{Cluster, ClusterState, Operation, OperationKind};
 use manager_core::CoreState;
 use manager_core::problem::ApiError;
 use manager_db::ClusterRow;
-use manager_lifecycle::{LifecycleState, cluster_upgrade, observe, workflows};
+use manager_lifecycle::{LifecycleState, cluster_upgrade, workflows};
 use serde::Deserialize;
 
 use super::ApiResult;
@@ -144,7 +144,7 @@ pub(super) async fn finalize(
     JsonBodyOrDefault(request): JsonBodyOrDefault<FinalizeClusterUpgrade>,
 ) -> ApiResult<Json<Cluster>> {
     cluster_upgrade::finalize(&state, ctx.cluster.id, parse_version(request.version.as_deref())?).await?;
-    Ok(Json(observe::with_status(&state, ctx.cluster)))
+    super::clusters::to_response(&state, &ctx.caller, &ctx.organization, ctx.cluster).await
 }
 
 pub(super) fn parse_version(text: Option<&str>) -> ApiResult<Option<KubernetesVersion>> {

@@ -10,13 +10,15 @@ use axum::extract::{Query, State};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use base_ids::{ClusterId, OperationId};
 use fleet_model::cluster_health::HealthState;
-use fleet_model::{Cluster, CreateCluster, Operation, Page, Role, UpdateCluster};
+use fleet_model::{Cluster, CreateCluster, Operation, Organization, Page, Role, UpdateCluster};
 use manager_core::problem::ApiError;
 use manager_db::ForkOrigin;
+use manager_identity::auth::Caller;
 use manager_identity::cluster_access;
 use manager_lifecycle::deletion::{self, DeletionRequest};
 use manager_lifecycle::settings::{self, SettingsChange};
 use manager_lifecycle::{LifecycleState, clusters, isolation, observe};
+use manager_links::listing::add_links;
 use serde::Deserialize;
 
 use super::ApiResult;
@@ -73,7 +75,22 @@ pub(super) async fn list(
             && filter.matches(item.name.as_str(), &item.labels)
             && health.is_none_or(|expected| item.health.state == expected)
     };
-    filtered_page(&query, |item: &Cluster| item.name.to_string(), is_selected, fetch).await
+    let Json(mut page) =
+        filtered_page(&query, |item: &Cluster| item.name.to_string(), is_selected, fetch).await?;
+    add_links(state, &ctx.caller, &ctx.organization, &mut page.items).await?;
+    Ok(Json(page))
+}
+
+/// Returns a cluster with its status, and with the links that the caller may open.
+pub(super) async fn to_response(
+    state: &LifecycleState,
+    caller: &Caller,
+    organization: &Organization,
+    cluster: Cluster,
+) -> ApiResult<Json<Cluster>> {
+    let mut cluster = observe::with_status(state, cluster);
+    add_links(state, caller, organization, std::slice::from_mut(&mut cluster)).await?;
+    Ok(Json(cluster))
 }
 
 #[utoipa::path(post, path = "/api/v1/organizations/{organization}/clusters", operation_id = "create_cluster", request_body = CreateCluster,
@@ -121,15 +138,15 @@ pub(super) async fn create_from(
     let (cluster, operation) =
         clusters::create(&state, organization, id, new_id.is_retry, request, origin).await?;
     crate::rest::access_entries::add_creator(&state, &ctx.caller, ctx.role, &cluster).await?;
-    let cluster = observe::with_status(&state, cluster);
-    Ok((StatusCode::CREATED, operation.map(operation_header).unwrap_or_default(), Json(cluster)))
+    let cluster = to_response(&state, &ctx.caller, organization, cluster).await?;
+    Ok((StatusCode::CREATED, operation.map(operation_header).unwrap_or_default(), cluster))
 }
 
 #[utoipa::path(get, path = "/api/v1/organizations/{organization}/clusters/{cluster}", operation_id = "get_cluster",
     params(("organization" = String, Path), ("cluster" = String, Path)),
     responses((status = 200, body = Cluster)))]
 pub(super) async fn get(state: State<Arc<LifecycleState>>, ctx: ClusterContext) -> ApiResult<Json<Cluster>> {
-    Ok(Json(observe::with_status(&state, ctx.cluster)))
+    to_response(&state, &ctx.caller, &ctx.organization, ctx.cluster).await
 }
 
 #[utoipa::path(patch, path = "/api/v1/organizations/{organization}/clusters/{cluster}", operation_id = "update_cluster",
@@ -144,7 +161,7 @@ pub(super) async fn update(
     authorize_update(&state, &ctx, &change).await?;
     let cluster =
         clusters::update(&state, &ctx.organization, ctx.cluster, &change, ctx.role >= Role::Admin).await?;
-    Ok(Json(observe::with_status(&state, cluster)))
+    to_response(&state, &ctx.caller, &ctx.organization, cluster).await
 }
 
 /// Requires a grant of an operator who takes away a dedicated cell or replaces a part of the network, which also
@@ -182,7 +199,7 @@ pub(super) async fn release(
 ) -> ApiResult<Json<Cluster>> {
     let cluster = isolation::release_cluster(&state, &ctx.cluster).await?;
     tracing::info!(cluster = %cluster.id, by = ctx.caller.name(), "cluster was released from quarantine");
-    Ok(Json(observe::with_status(&state, cluster)))
+    to_response(&state, &ctx.caller, &ctx.organization, cluster).await
 }
 
 /// Options of a deletion.

@@ -36,7 +36,8 @@ use crate::ApiState;
 
 const CLUSTER: &str = "/api/v1/organizations/{organization}/clusters/{cluster}";
 
-/// Top-level fields that change without a request. They must not make a client's tag stale.
+/// Top-level fields that change without a request for their resource, or that not every response has. They must
+/// not make a client's tag stale.
 const STATUS_FIELDS: &[&str] = &[
     "activity",
     "blocked",
@@ -45,9 +46,12 @@ const STATUS_FIELDS: &[&str] = &[
     "delivery",
     "effective_isolation",
     "health",
+    "invitations",
+    "links",
     "machines",
     "message",
     "operation",
+    "public_refusal",
     "ready",
     "revision",
     "state",

@@ -94,7 +94,7 @@ pub(super) async fn recover(
     }
     let row = find(&state, &ctx, &path.1).await?;
     let code = if row.assigned_generation < row.generation { StatusCode::ACCEPTED } else { StatusCode::OK };
-    Ok((code, Json(observe::with_status(&state, row.cluster))))
+    Ok((code, super::clusters::to_response(&state, &ctx.caller, &ctx.organization, row.cluster).await?))
 }
 
 #[utoipa::path(delete, path = "/api/v1/organizations/{organization}/deleted-clusters/{id}", operation_id = "purge_deleted_cluster",

@@ -15,7 +15,6 @@ use axum::response::sse::{Event as Message, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
 use fleet_model::{DeletedResource, OrganizationEvent};
 use manager_core::problem::ApiError;
-use manager_db::DbError;
 use manager_identity::auth;
 use manager_lifecycle::{LifecycleState, observe};
 use manager_shares::{Party, inherit_untraced};
@@ -78,7 +77,7 @@ pub(super) async fn watch(
             // A lower role may see fewer clusters, so the reader must then connect again.
             () = auth::access_ended(&state, &ctx.caller, &ctx.organization.name, ctx.role, None) => {}
             ended = stream_events(&state, &ctx, account.as_ref(), &sender) => if let Err(error) = ended {
-                tracing::warn!(error = %base_error::chain(&error), "failed to stream events");
+                tracing::warn!(error = error.response_parts().2, "failed to stream events");
             },
         }
     }));
@@ -96,7 +95,7 @@ async fn stream_events(
     ctx: &OrganizationContext,
     account: Option<&ResponseAccount>,
     sender: &mpsc::Sender<QueuedMessage>,
-) -> Result<(), DbError> {
+) -> ApiResult<()> {
     let mut changes = state.changes.subscribe(ctx.organization.id);
     let mut sent = SentObjects::default();
     let mut synced = false;
@@ -133,7 +132,7 @@ async fn stream_events(
 async fn read_current(
     state: &LifecycleState,
     ctx: &OrganizationContext,
-) -> Result<Vec<OrganizationEvent>, DbError> {
+) -> ApiResult<Vec<OrganizationEvent>> {
     let organization = ctx.organization.id;
     let mut events = Vec::new();
     let mut clusters = state.db.clusters(organization, ctx.only_cluster(), "", MAX_OBJECTS).await?;
@@ -145,6 +144,7 @@ async fn read_current(
     let visible = ctx.visible_clusters(state, None).await?;
     clusters.retain(|cluster| visible.contains(cluster.id));
     operations.retain(|operation| visible.contains_operation(operation));
+    manager_links::listing::add_links(state, &ctx.caller, &ctx.organization, &mut clusters).await?;
 
     let redactor = Redactor::load(state, ctx, None).await?;
     let ids: HashMap<_, _> = clusters.iter().map(|cluster| (cluster.name.to_string(), cluster.id)).collect();

@@ -15,7 +15,7 @@ use fleet_model::{
 };
 use manager_core::problem::{ApiError, FieldErrors};
 use manager_db::ForkOrigin;
-use manager_identity::cluster_access::ClusterNeed;
+use manager_identity::cluster_access::{ClusterNeed, admit_lasting_access};
 use manager_lifecycle::cloud::volume_copies;
 use manager_lifecycle::forks::{self, ForkQuery};
 use manager_lifecycle::restore::to_restore_point;
@@ -55,6 +55,9 @@ pub(super) async fn fork(
     super::hibernation::check_not_hibernated_by_operator(&state, &ctx.caller, source.id).await?;
     // The copy would cause the same fault in a shared cell.
     isolation::check_not_quarantined(source, "be forked")?;
+    if request.with_link_guests {
+        admit_lasting_access(&state, &ctx.caller, &ctx.organization, Some(source.id)).await?;
+    }
 
     let id = ClusterId::from_uuid(new_id.id);
     let stored_origin = state.db.fork_origin(id).await?;

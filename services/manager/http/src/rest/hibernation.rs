@@ -13,7 +13,7 @@ use manager_core::CoreState;
 use manager_core::problem::{ApiError, FieldErrors};
 use manager_identity::auth::Caller;
 use manager_lifecycle::driver::drive_soon;
-use manager_lifecycle::{LifecycleState, cell_calls, observe};
+use manager_lifecycle::{LifecycleState, cell_calls};
 
 use super::ApiResult;
 use super::access::ClusterContext;
@@ -37,7 +37,7 @@ pub(super) async fn hibernate(
 
     set(&state, &ctx, Some(&request.reason)).await?;
     let row = state.db.cluster_row(ctx.cluster.id).await?.ok_or(ApiError::NotFound("cluster"))?;
-    Ok(Json(observe::with_status(&state, row.cluster)))
+    super::clusters::to_response(&state, &ctx.caller, &ctx.organization, row.cluster).await
 }
 
 #[utoipa::path(post, path = "/api/v1/organizations/{organization}/clusters/{cluster}/wake", operation_id = "wake_cluster",
@@ -63,7 +63,7 @@ pub(super) async fn wake(
         .await?;
         state.observed.await_wake_report(&row.cluster).await;
     }
-    Ok((code, Json(observe::with_status(&state, row.cluster))))
+    Ok((code, super::clusters::to_response(&state, &ctx.caller, &ctx.organization, row.cluster).await?))
 }
 
 /// Rejects every caller except the operator while the operator has hibernated the cluster.

@@ -35,11 +35,12 @@ const MAX_EVENTS: usize = 500;
 const MAX_CLUSTERS: i64 = 5000;
 
 /// The named resources that give access or receive data: the start of their actions, and their kind.
-const NAMED_RESOURCES: [(&str, &str); 4] = [
+const NAMED_RESOURCES: [(&str, &str); 5] = [
     ("service-accounts", "service account"),
     ("webhooks", "webhook"),
     ("cloud-accounts", "cloud account"),
     ("clusters.access-entries", "access entry"),
+    ("clusters.links", "link"),
 ];
 
 /// The settings that give access or receive data: their action, the field that does, and their kind.
@@ -121,6 +122,15 @@ impl RemovalSearch<'_> {
         }
         if !entries.is_empty() {
             sentences.push(format!("Their access entries are deleted: {}.", entries.join(", ")));
+        }
+
+        let links = self.state.db.organization_links(self.ctx.organization.id).await?;
+        let shared = links.iter().filter(|link| link.shared_with.iter().any(|name| self.is_member(name)));
+        let mut shared: Vec<String> =
+            shared.map(|link| format!("{} in {}", link.name, link.cluster)).collect();
+        shared.sort();
+        if !shared.is_empty() {
+            sentences.push(format!("These links are no longer shared with them: {}.", shared.join(", ")));
         }
         Ok(sentences)
     }

@@ -40,6 +40,7 @@ mod hibernation;
 pub mod idempotency;
 mod incidents;
 mod key_rotation;
+mod links;
 mod machines;
 mod member_removal;
 mod node_binary;

@@ -48,7 +48,7 @@ struct OperationGroup {
     modules: &'static str,
 }
 
-const GROUPS: [OperationGroup; 11] = [
+const GROUPS: [OperationGroup; 12] = [
     OperationGroup {
         tag: "Accounts",
         description: "Sessions, passwords, second factors, sign-up, API tokens and the caller's permissions.",
@@ -70,6 +70,11 @@ const GROUPS: [OperationGroup; 11] = [
         tag: "Cluster access",
         description: "Kubeconfigs, join tokens, access entries, key rotation and the proxy to a cluster's API.",
         modules: "access_entries credentials key_rotation proxy",
+    },
+    OperationGroup {
+        tag: "Links",
+        description: "HTTPS addresses for Services, with their sharing, tokens and sign-in, and the operator's switch.",
+        modules: "links",
     },
     OperationGroup {
         tag: "Node pools",

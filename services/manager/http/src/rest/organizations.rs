@@ -13,6 +13,7 @@ use manager_core::problem::ApiError;
 use manager_db::DbError;
 use manager_identity::auth::Caller;
 use manager_lifecycle::{LifecycleState, isolation};
+use manager_links::policy::{self, PublicLinkRules};
 
 use super::ApiResult;
 use super::access::OrganizationContext;
@@ -116,5 +117,11 @@ pub(super) async fn defaults(
     state: State<Arc<LifecycleState>>,
     ctx: OrganizationContext,
 ) -> ApiResult<Json<Defaults>> {
-    manager_lifecycle::defaults::of_organization(&state, &ctx.organization).await.map(Json)
+    let defaults = manager_lifecycle::defaults::of_organization(&state, &ctx.organization).await?;
+    let public_links = PublicLinkRules::load(&state, ctx.organization.id).await?;
+    Ok(Json(Defaults {
+        links_refusal: policy::origin(&state).err().map(str::to_owned),
+        public_links_refusal: public_links.refusal.map(str::to_owned),
+        ..defaults
+    }))
 }

@@ -130,7 +130,7 @@ pub(super) async fn undelete(
 }
 
 #[utoipa::path(get, path = "/api/v1/organizations/{organization}/clusters/{cluster}/fork-preview", operation_id = "preview_fork",
-    description = "Shows the objects, volumes and node pools that a fork of this cluster would get, and the workloads that would not start in it.",
+    description = "Shows the objects, volumes, node pools and links that a fork of this cluster would get, and the workloads that would not start in it.",
     params(("organization" = String, Path), ("cluster" = String, Path), ForkParams),
     responses((status = 200, body = RestorePreview),
         (status = 409, description = "This state cannot be forked.")))]
@@ -157,6 +157,7 @@ pub(super) async fn fork(
     };
     let query = ForkQuery { point, may_raise_quota: ctx.caller.is_operator(), choices, nodes: params.nodes };
     let (mut preview, _) = Box::pin(super::forks::plan(&state, &ctx, query)).await?;
+    preview.links = manager_links::listing::preview_fork(&state, ctx.cluster.id).await?;
     volume_copies::add_costs(&state, ctx.organization.id, &mut preview).await?;
     Ok(Json(preview))
 }

@@ -60,6 +60,8 @@ pub enum RequiredAccess {
     /// Like `Cluster`, for routes that reach the cluster's objects or issue its credentials. The caller's address must
     /// be among its allowed sources, and an operator needs a grant.
     ClusterApi(Role),
+    /// Like `Cluster(Viewer)`, and for members with whom one of the cluster's links is shared. The handler decides further.
+    ClusterOrShare,
     /// Admin rights on the whole of `{cluster}`: the admin role, or the developer role with such an access entry.
     ClusterAdmin,
     /// Like `ClusterAdmin`, with the further conditions of `ClusterApi`.
@@ -69,8 +71,8 @@ pub enum RequiredAccess {
 impl RequiredAccess {
     /// Returns true for the routes that have `{cluster}` in their path.
     pub fn is_for_cluster(self) -> bool {
-        use RequiredAccess::{Cluster, ClusterAdmin, ClusterApi, ClusterData};
-        matches!(self, Cluster(_) | ClusterApi(_) | ClusterAdmin | ClusterData)
+        use RequiredAccess::{Cluster, ClusterAdmin, ClusterApi, ClusterData, ClusterOrShare};
+        matches!(self, Cluster(_) | ClusterApi(_) | ClusterOrShare | ClusterAdmin | ClusterData)
     }
 }
 
@@ -357,6 +359,20 @@ pub(super) fn operations() -> Vec<OperationSpec> {
         operation!(Cluster(Admin), super::access_entries::update).for_operators(LastingAccess).revoking(),
         // A principal without entries gets those of its role, which may allow more.
         operation!(Cluster(Admin), super::access_entries::delete).for_operators(LastingAccess).revoking(),
+        operation!(Cluster(Viewer), super::links::list),
+        // The handlers require `edit` in the Service's namespace, which a guest can have and a viewer cannot.
+        operation!(ClusterApi(Role::Guest), super::links::create),
+        operation!(Cluster(Viewer), super::links::get),
+        operation!(ClusterApi(Role::Guest), super::links::update).revoking_links(),
+        operation!(ClusterApi(Role::Guest), super::links::delete).revoking_links(),
+        operation!(Cluster(Viewer), super::links::get_status),
+        operation!(ClusterOrShare, super::links::create_token),
+        // Without a grant, an operator may open only public links.
+        operation!(MemberOrGuest, super::links::list_openable).for_operators(NoGrant),
+        operation!(SignedIn, super::links::start_session),
+        operation!(Operator, super::links::list_hosted).for_support(),
+        operation!(Operator, super::links::disable).revoking_links(),
+        operation!(Operator, super::links::enable),
         operation!(Organization(Viewer), super::operator_grants::list).for_support(),
         operation!(Organization(Role::Operator), super::operator_grants::create),
         operation!(Organization(Admin), super::operator_grants::approve).for_operators(Refused),

@@ -193,13 +193,17 @@ pub(super) async fn look_up_invitation(
     let sender = state.db.invitation_sender(id).await?;
     let invited_by = sender.as_deref().and_then(sender_address).map(String::from);
 
+    let link_url = match &found {
+        FoundInvitation::Member(row) => manager_links::listing::url_for_invitation(&state, row).await?,
+        FoundInvitation::Staff(_) => None,
+    };
     let (email, organization, role, expires_at) = match found {
         FoundInvitation::Staff(link) => (link.email, None, link.purpose.as_str(), link.expires_at),
         FoundInvitation::Member(row) => {
             (row.user.email, Some(row.organization), row.role.as_str(), row.expires_at)
         }
     };
-    Ok(Json(Invitation { email, organization, role: role.to_owned(), invited_by, expires_at }))
+    Ok(Json(Invitation { email, organization, role: role.to_owned(), invited_by, link_url, expires_at }))
 }
 
 #[utoipa::path(post, path = "/api/v1/invitations/accept", request_body = AcceptInvitation,

@@ -164,8 +164,10 @@ fn caller(access: RequiredAccess) -> String {
             "an admin of the organization".to_owned()
         }
         Organization(role) | Filtered(role) => format!("at least the role `{}`", role.as_str()),
+        Cluster(Role::Guest) => "a guest, developer or admin with access to the cluster".to_owned(),
         Cluster(role) => format!("at least the role `{}`, with access to the cluster", role.as_str()),
         ClusterApi(role) => format!("{}, {SOURCE}", caller(Cluster(role))),
+        ClusterOrShare => "anyone who may open the link".to_owned(),
         ClusterAdmin => "an admin of the whole cluster".to_owned(),
         ClusterData => format!("{}, {SOURCE}", caller(ClusterAdmin)),
     }
