@@ -39,6 +39,9 @@ pub(super) async fn preview(
         ),
         format!("Its {} can then only read and delete.", counted(usage.members, "member")),
     ];
+    if usage.links > 0 {
+        messages.push(format!("It turns off {}.", counted(usage.links, "link")));
+    }
     if usage.machines + usage.load_balancers > 0 {
         messages.push(format!(
             "Up to {} and {} keep running, but nothing repairs or scales them.",

@@ -46,6 +46,7 @@ mod isolation;
 mod lifecycle;
 mod limits;
 mod link_billing;
+mod links;
 mod machines;
 mod members;
 mod names;
