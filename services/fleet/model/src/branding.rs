@@ -121,7 +121,8 @@ fn is_logo(text: &str) -> bool {
         && LOGO_PREFIXES.into_iter().any(|prefix| text.strip_prefix(prefix).is_some_and(is_base64))
 }
 
-fn is_color(text: &str) -> bool {
+/// Returns true for a color such as `#0b5a78`.
+pub fn is_color(text: &str) -> bool {
     let digits = text.strip_prefix('#').unwrap_or_default();
     digits.len() == 6 && digits.bytes().all(|byte| byte.is_ascii_hexdigit())
 }

@@ -1,0 +1,110 @@
+//! The edge's metrics and readiness on the admin port. No label has a value that a tenant chose.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use base_admin::{AdminServer, MetricSet};
+
+use crate::{Edge, EdgeState, certificate};
+
+/// The way in which a request was handled.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Outcome {
+    Forwarded,
+    SignIn,
+    NotFound,
+    Denied,
+    Limited,
+    Unavailable,
+}
+
+const OUTCOMES: [(Outcome, &str); 6] = [
+    (Outcome::Forwarded, "forwarded"),
+    (Outcome::SignIn, "sign_in"),
+    (Outcome::NotFound, "not_found"),
+    (Outcome::Denied, "denied"),
+    (Outcome::Limited, "limited"),
+    (Outcome::Unavailable, "unavailable"),
+];
+
+#[derive(Default)]
+pub(crate) struct Counters {
+    requests: [AtomicU64; OUTCOMES.len()],
+    pub(crate) failed_visitor_handshakes: AtomicU64,
+    pub(crate) refused_nodes: AtomicU64,
+}
+
+impl Counters {
+    pub(crate) fn count_request(&self, outcome: Outcome) {
+        self.requests[outcome as usize].fetch_add(1, Ordering::Relaxed);
+    }
+}
+
+impl Edge {
+    /// Makes `/readyz` fail until the edge has a link table, from a manager or from its disk.
+    pub fn register_readiness_check(&self, admin: &AdminServer) {
+        let state = self.state.clone();
+        admin.add_readiness_check(move || {
+            std::future::ready(match state.table.load().is_complete {
+                true => Ok(()),
+                false => Err("no manager has sent the link table yet".to_owned()),
+            })
+        });
+    }
+
+    /// Adds the edge's metrics to `admin`.
+    pub fn register_metrics(&self, admin: &AdminServer) {
+        let edge = self.clone();
+        admin.add_collector(move || std::future::ready(edge.metrics()));
+    }
+
+    /// Returns the current metrics.
+    pub fn metrics(&self) -> MetricSet {
+        collect(&self.state)
+    }
+}
+
+fn collect(state: &EdgeState) -> MetricSet {
+    let table = state.table.load_full();
+    let tunnels: usize = table.clusters.values().map(|routes| routes.cluster.tunnels.count()).sum();
+    let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+    let counters = &state.counters;
+    let limits = &state.connection_limits;
+
+    let mut metrics = MetricSet::default();
+    metrics.connections(state.connections.len(), limits.max_visitors);
+    metrics.gauge("roadstead_edge_links", "Links in the link table", table.labels.len());
+    metrics.gauge("roadstead_edge_tunnels", "Open tunnels of nodes", tunnels);
+    metrics.gauge(
+        "roadstead_edge_open_requests",
+        "Requests and WebSockets in flight",
+        state.open_requests.load(Ordering::Relaxed),
+    );
+    metrics.gauge(
+        "roadstead_edge_manager_connected",
+        "1 if a manager streams the link table to the edge",
+        state.followed_manager.lock().is_some(),
+    );
+    metrics.gauge(
+        "roadstead_edge_certificate_problem",
+        "1 if the wildcard certificate is unusable, or its files cannot be loaded",
+        certificate::problem(state).is_some(),
+    );
+    metrics.counter("roadstead_edge_sent_bytes", "Bytes sent to visitors", state.usage.total_bytes());
+    metrics.labeled_counter(
+        "roadstead_edge_requests",
+        "Requests of visitors",
+        "outcome",
+        OUTCOMES.map(|(outcome, label)| (label, load(&counters.requests[outcome as usize]))),
+    );
+    metrics.labeled_counter(
+        "roadstead_edge_refused_connections",
+        "Connections of visitors and nodes that were refused or evicted",
+        "reason",
+        [
+            ("handshake", load(&counters.failed_visitor_handshakes)),
+            ("node", load(&counters.refused_nodes)),
+            ("evicted", limits.anonymous_visitors.evictions() + limits.anonymous_nodes.evictions()),
+        ],
+    );
+    metrics
+}

@@ -1,0 +1,111 @@
+//! The edge's own cookies. Applications can neither read nor set them.
+//!
+//! With HTTPS, the prefix `__Host-` makes browsers refuse a cookie of that name from a neighbor. Headers are handled as
+//! bytes, because an application's cookies need not be ASCII.
+
+use http::header::{COOKIE, SET_COOKIE};
+use http::{HeaderMap, HeaderValue};
+
+use crate::table::Site;
+
+const HOST_PREFIX: &str = "__Host-";
+const NAME_PREFIX: &str = "roadstead-link-";
+
+/// A browser sends a name twice if one of the cookies is partitioned. Each value costs a signature check.
+const MAX_VALUES: usize = 4;
+
+#[derive(Clone, Copy)]
+pub(crate) enum Cookie {
+    /// The session's token for this link.
+    Session,
+    /// The secret that ties the codes for this host to one browser.
+    Verifier,
+    /// A digest of the links for which the browser has got cookies.
+    Siblings,
+}
+
+impl Cookie {
+    fn name(self, site: &Site) -> &'static str {
+        let name = match self {
+            Cookie::Session => "__Host-roadstead-link-session",
+            Cookie::Verifier => "__Host-roadstead-link-verifier",
+            Cookie::Siblings => "__Host-roadstead-link-siblings",
+        };
+        if site.origin.is_https() { name } else { &name[HOST_PREFIX.len()..] }
+    }
+}
+
+fn pairs(headers: &HeaderMap) -> impl Iterator<Item = &[u8]> {
+    let pairs =
+        headers.get_all(COOKIE).into_iter().flat_map(|header| header.as_bytes().split(|byte| *byte == b';'));
+    pairs.map(<[u8]>::trim_ascii).filter(|pair| !pair.is_empty())
+}
+
+/// Returns the values of `cookie` in a request.
+pub(crate) fn values<'a>(
+    headers: &'a HeaderMap,
+    site: &Site,
+    cookie: Cookie,
+) -> impl Iterator<Item = &'a str> + use<'a> {
+    let name = cookie.name(site).as_bytes();
+    let values = pairs(headers).filter_map(move |pair| pair.strip_prefix(name)?.strip_prefix(b"="));
+    values.filter_map(|value| str::from_utf8(value).ok()).take(MAX_VALUES)
+}
+
+/// Adds cookies to a response.
+pub(crate) struct CookieJar<'a> {
+    pub(crate) site: &'a Site,
+    pub(crate) max_age_seconds: i64,
+    /// Set if a page of another site gets the response. Browsers that block third-party cookies accept partitioned
+    /// ones. Links are separate sites once their domain is on the Public Suffix List.
+    pub(crate) is_partitioned: bool,
+}
+
+impl CookieJar<'_> {
+    pub(crate) fn set(&self, headers: &mut HeaderMap, cookie: Cookie, value: &str) {
+        // `SameSite` cannot tell one cluster's links from another's, so `access` checks the origin instead.
+        let scope = match (self.site.origin.is_https(), self.is_partitioned) {
+            (true, true) => "Secure; SameSite=None; Partitioned",
+            (true, false) => "Secure; SameSite=None",
+            (false, _) => "SameSite=Lax",
+        };
+        let name = cookie.name(self.site);
+        let line = format!("{name}={value}; Path=/; Max-Age={}; HttpOnly; {scope}", self.max_age_seconds);
+        if let Ok(line) = HeaderValue::try_from(line) {
+            headers.append(SET_COOKIE, line);
+        }
+    }
+}
+
+/// Returns true if `pair` (`name=value`) could be taken for one of the edge's cookies.
+pub(crate) fn is_reserved(pair: &[u8]) -> bool {
+    // A browser sends the cookie `=name=value` back as `name=value`.
+    let pair = pair.trim_ascii_start();
+    let name = pair.strip_prefix(b"=").unwrap_or(pair).trim_ascii_start();
+    let name = strip_prefix_in_any_case(name, HOST_PREFIX).unwrap_or(name);
+    strip_prefix_in_any_case(name, NAME_PREFIX).is_some()
+}
+
+pub(crate) fn strip_prefix_in_any_case<'a>(text: &'a [u8], prefix: &str) -> Option<&'a [u8]> {
+    let (start, rest) = text.split_at_checked(prefix.len())?;
+    start.eq_ignore_ascii_case(prefix.as_bytes()).then_some(rest)
+}
+
+/// Removes the edge's cookies from a request. It joins the others in one header, as HTTP/1.1 requires.
+pub(crate) fn remove_own(headers: &mut HeaderMap) {
+    if headers.get_all(COOKIE).iter().count() <= 1 && !pairs(headers).any(is_reserved) {
+        return;
+    }
+
+    let mut joined = Vec::new();
+    for pair in pairs(headers).filter(|pair| !is_reserved(pair)) {
+        if !joined.is_empty() {
+            joined.extend_from_slice(b"; ");
+        }
+        joined.extend_from_slice(pair);
+    }
+    match HeaderValue::try_from(joined) {
+        Ok(value) if !value.is_empty() => headers.insert(COOKIE, value),
+        _ => headers.remove(COOKIE),
+    };
+}

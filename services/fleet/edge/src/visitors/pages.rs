@@ -1,0 +1,245 @@
+//! The responses that the edge writes itself: errors, redirects and the page of a sign-in.
+
+use base_edge_tunnel::Refusal;
+use bytes::Bytes;
+use http::header::{
+    ACCEPT, CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, LOCATION, REFERRER_POLICY, RETRY_AFTER,
+    WWW_AUTHENTICATE, X_CONTENT_TYPE_OPTIONS,
+};
+use http::{HeaderMap, HeaderValue, Response, StatusCode};
+
+use crate::metrics::Outcome;
+use crate::proxy::ResponseBody;
+use crate::table::{Link, Site};
+
+const DEFAULT_COLOR: &str = "#0b5a78";
+
+const POLICY: &str = "default-src 'none'; style-src 'unsafe-inline'";
+
+/// Goes on once all images have loaded or failed. The fragment has survived the redirects to this page.
+const CONTINUE_SCRIPT: &str =
+    "addEventListener('load', () => location.replace(document.getElementById('next').href + location.hash))";
+
+/// The reason why a request does not get the application's response.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Problem {
+    NotFound,
+    /// The edge has no table yet, or does not speak the origin's scheme.
+    NotReady,
+    Off,
+    Unsupported,
+    SignInRequired,
+    ForeignOrigin,
+    SignInFailed,
+    SignInUnavailable,
+    TooManyRequests,
+    /// The link or the session changed while the request was being admitted.
+    Changed,
+    NoNode,
+    Refused(Refusal),
+    /// The application closed the connection, or does not speak the expected protocol.
+    NoResponse,
+}
+
+impl Problem {
+    fn status(self) -> StatusCode {
+        match self {
+            Problem::NotFound => StatusCode::NOT_FOUND,
+            Problem::Unsupported => StatusCode::BAD_REQUEST,
+            Problem::SignInRequired => StatusCode::UNAUTHORIZED,
+            Problem::Off | Problem::ForeignOrigin | Problem::SignInFailed => StatusCode::FORBIDDEN,
+            Problem::TooManyRequests => StatusCode::TOO_MANY_REQUESTS,
+            Problem::NoResponse => StatusCode::BAD_GATEWAY,
+            Problem::NotReady
+            | Problem::SignInUnavailable
+            | Problem::Changed
+            | Problem::NoNode
+            | Problem::Refused(_) => StatusCode::SERVICE_UNAVAILABLE,
+        }
+    }
+
+    pub(crate) fn outcome(self) -> Outcome {
+        match self {
+            Problem::NotFound => Outcome::NotFound,
+            Problem::TooManyRequests => Outcome::Limited,
+            _ if self.status().is_server_error() => Outcome::Unavailable,
+            _ => Outcome::Denied,
+        }
+    }
+
+    /// Returns the title and the text that every visitor may read.
+    fn summary(self) -> (&'static str, &'static str) {
+        const UNAVAILABLE: &str = "This link is not available";
+        match self {
+            Problem::NotFound => {
+                ("This link does not exist", "Check the address. The link may have been deleted.")
+            }
+            Problem::Off => ("This link is turned off", "Ask the person who shared it with you."),
+            Problem::Unsupported => ("This request is not supported", "A link serves HTTP and WebSockets."),
+            Problem::SignInRequired => (
+                "This link is private",
+                "Open it in a browser to sign in, or send a token in the header Roadstead-Link-Token.",
+            ),
+            Problem::ForeignOrigin => {
+                ("This link is private", "Only pages of its own cluster may send requests to it.")
+            }
+            Problem::SignInFailed => {
+                ("The sign-in has failed", "Open the link again, in a browser that accepts its cookies.")
+            }
+            Problem::SignInUnavailable => {
+                ("Signing in is not possible now", "Open the link again in a moment.")
+            }
+            Problem::TooManyRequests => {
+                ("This link is busy", "It has too many requests. Try again in a moment.")
+            }
+            Problem::Refused(Refusal::Simulated) => {
+                (UNAVAILABLE, "The cluster's nodes are simulated, so no container runs.")
+            }
+            Problem::NotReady
+            | Problem::Changed
+            | Problem::NoNode
+            | Problem::Refused(_)
+            | Problem::NoResponse => (UNAVAILABLE, "Try again in a moment."),
+        }
+    }
+
+    /// Returns the reason for people who may see the cluster. `target` is the link's Service and port.
+    fn diagnosis(self, target: &str) -> Option<String> {
+        let reason = match self {
+            Problem::NoNode => "the cluster has no node that is connected",
+            Problem::Refused(Refusal::UnknownLink) => "the cluster's nodes have not learned of the link yet",
+            Problem::Refused(Refusal::NoService) => "there is no such Service",
+            Problem::Refused(Refusal::NoPort) => "the Service has no such port",
+            Problem::Refused(Refusal::NoSelector) => "the Service has no selector",
+            Problem::Refused(Refusal::NoReadyPod) => "the Service has no ready pod",
+            Problem::Refused(Refusal::BlockedByPolicy) => "a NetworkPolicy blocks the connection",
+            Problem::Refused(Refusal::Unreachable) => "no pod accepted the connection",
+            Problem::Refused(Refusal::Busy) => "the cluster's nodes carry too many connections",
+            Problem::NoResponse => "the pod closed the connection, or does not speak the port's appProtocol",
+            _ => return None,
+        };
+        Some(format!("The link leads to {target}, but {reason}."))
+    }
+}
+
+/// The form in which one request is told about a [`Problem`].
+pub(crate) struct ErrorPage<'a> {
+    site: Option<&'a Site>,
+    is_html: bool,
+    /// The link's target, if the visitor may learn why it does not serve.
+    target: Option<&'a str>,
+}
+
+impl<'a> ErrorPage<'a> {
+    pub(crate) fn new(site: Option<&'a Site>, request_headers: &HeaderMap) -> ErrorPage<'a> {
+        ErrorPage { site, is_html: accepts_html(request_headers), target: None }
+    }
+
+    pub(crate) fn show_reasons(&mut self, link: &'a Link) {
+        self.target = Some(&link.target);
+    }
+
+    pub(crate) fn render(&self, problem: Problem) -> Response<ResponseBody> {
+        let (title, summary) = problem.summary();
+        let diagnosis = self.target.and_then(|target| problem.diagnosis(target));
+        let text = diagnosis.as_deref().unwrap_or(summary);
+        let mut response = if self.is_html {
+            let body = document(self.site, title, &format!("<p>{}</p>", escape(text)));
+            with_body(problem.status(), "text/html; charset=utf-8", body)
+        } else {
+            let brand = self.site.map(|site| format!("{}: ", site.settings.brand_name)).unwrap_or_default();
+            with_body(problem.status(), "text/plain; charset=utf-8", format!("{brand}{title}. {text}\n"))
+        };
+
+        let headers = response.headers_mut();
+        if problem == Problem::SignInRequired {
+            headers.insert(WWW_AUTHENTICATE, HeaderValue::from_static("Roadstead-Link-Token"));
+        }
+        if problem == Problem::TooManyRequests {
+            headers.insert(RETRY_AFTER, HeaderValue::from_static("1"));
+        }
+        response
+    }
+}
+
+pub(crate) fn accepts_html(headers: &HeaderMap) -> bool {
+    headers
+        .get(ACCEPT)
+        .and_then(|accept| accept.to_str().ok())
+        .is_some_and(|accept| accept.contains("text/html"))
+}
+
+/// Returns a page that loads `images`, and then goes to `next_url`. `nonce` must be random.
+pub(crate) fn signing_in(
+    site: &Site,
+    images: &[String],
+    next_url: &str,
+    nonce: &str,
+) -> Response<ResponseBody> {
+    let mut content = format!("<p><a id=\"next\" href=\"{}\">Continue</a></p>", escape(next_url));
+    for image in images {
+        content += &format!("<img src=\"{}\" alt=\"\" width=\"0\" height=\"0\">", escape(image));
+    }
+    content += &format!("<script nonce=\"{nonce}\">{CONTINUE_SCRIPT}</script>");
+
+    let body = document(Some(site), "Signing in", &content);
+    let mut response = with_body(StatusCode::OK, "text/html; charset=utf-8", body);
+    let policy = format!("{POLICY}; img-src *; script-src 'nonce-{nonce}'; frame-ancestors 'none'");
+    if let Ok(policy) = HeaderValue::try_from(policy) {
+        response.headers_mut().insert(CONTENT_SECURITY_POLICY, policy);
+    }
+    response
+}
+
+pub(crate) fn redirect(url: String) -> Response<ResponseBody> {
+    let Ok(location) = HeaderValue::try_from(url) else { return empty(StatusCode::BAD_REQUEST) };
+    let mut response = empty(StatusCode::SEE_OTHER);
+    response.headers_mut().insert(LOCATION, location);
+    response
+}
+
+pub(crate) fn empty(status: StatusCode) -> Response<ResponseBody> {
+    let mut response = Response::new(ResponseBody::Local(None));
+    *response.status_mut() = status;
+    let headers = response.headers_mut();
+    headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    // The URL may have a code, which the next page must not get as its referrer.
+    headers.insert(REFERRER_POLICY, HeaderValue::from_static("no-referrer"));
+    response
+}
+
+fn with_body(status: StatusCode, content_type: &'static str, body: String) -> Response<ResponseBody> {
+    let mut response = empty(status);
+    *response.body_mut() = ResponseBody::Local(Some(Bytes::from(body)));
+    let headers = response.headers_mut();
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
+    headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    headers.insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static(POLICY));
+    response
+}
+
+/// Returns a page with the provider's brand. `content` is HTML.
+fn document(site: Option<&Site>, title: &str, content: &str) -> String {
+    let settings = site.map(|site| &site.settings);
+    let brand = escape(settings.map_or("", |settings| settings.brand_name.as_str()));
+    let color = settings.map(|settings| settings.brand_color.as_str());
+    let color = color.filter(|color| fleet_model::branding::is_color(color)).unwrap_or(DEFAULT_COLOR);
+    let support = settings
+        .map(|settings| settings.support_url.as_str())
+        .filter(|url| ["https://", "http://", "mailto:"].into_iter().any(|scheme| url.starts_with(scheme)))
+        .map(|url| format!("<p><a href=\"{}\">Support</a></p>", escape(url)))
+        .unwrap_or_default();
+    format!(
+        "<!doctype html><html lang=\"en\"><head><meta charset=\"utf-8\">\
+         <meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">\
+         <meta name=\"color-scheme\" content=\"light dark\"><title>{title}</title>\
+         <style>main{{font:1rem/1.5 system-ui,sans-serif;max-width:34rem;margin:15vh auto;padding:1rem;\
+         border-top:4px solid {color}}}h1{{font-size:1.5rem}}</style></head>\
+         <body><main><p><b>{brand}</b></p><h1>{title}</h1>{content}{support}</main></body></html>\n"
+    )
+}
+
+/// Escapes text for an element, or for an attribute in double quotes.
+fn escape(text: &str) -> String {
+    text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;")
+}
