@@ -2,7 +2,7 @@
 //!
 //! | cluster | links | sessions |
 //! |---|---|---|
-//! | `shop` | [`WEB`] and [`API`] are private, [`SITE`] is public | `ann` may open and diagnose all, `guest` may open `WEB` |
+//! | `shop` | [`WEB`] and [`API`], and the public [`SITE`] | `ann` may open and diagnose all, `guest` may open `WEB` |
 //! | `rival` | [`BLOG`] is public | none |
 
 use std::net::{Ipv4Addr, SocketAddr};

@@ -129,8 +129,8 @@ impl Exchange {
         Some(exchange)
     }
 
-    /// Breaks the exchange off. If it outlasts three calls, its data is stuck in the visitor's connection, which is then
-    /// closed.
+    /// Breaks the exchange off. If it outlasts three calls, its data is stuck in the visitor's connection, which is
+    /// then closed.
     pub(crate) fn end(&self) {
         self.task.abort();
         if self.end_calls.fetch_add(1, Relaxed) >= 2 {
