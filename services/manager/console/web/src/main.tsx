@@ -32,7 +32,7 @@ whenSignedOut(() => {
 });
 
 whenUnconfirmed((message) =>
-  showWarningToast("Not confirmed by all replicas", `${message.charAt(0).toUpperCase()}${message.slice(1)}.`),
+  showWarningToast("Not confirmed everywhere", `${message.charAt(0).toUpperCase()}${message.slice(1)}.`),
 );
 
 const root = document.getElementById("root");

@@ -15,6 +15,7 @@ import {
 } from "@tanstack/react-router";
 import * as calls from "./api/calls";
 import { createQueryClient } from "./api/queries";
+import type { Identity } from "./api/types";
 import { Failed, NotFound } from "./pages/Failed";
 import { SignIn } from "./pages/auth/SignIn";
 import { sessionQuery } from "./session";
@@ -70,16 +71,26 @@ const cliSignIn = createRoute({
   component: lazyRouteComponent(ssoPages, "CliSignIn"),
 });
 
+/** Sends a visitor without a session to the sign-in page, which then returns to `href`. */
+async function requireIdentity(href: string): Promise<{ identity: Identity }> {
+  const identity = await queryClient.ensureQueryData(sessionQuery);
+  if (!identity) throw redirect({ to: "/sign-in", search: { to: href }, replace: true });
+  return { identity };
+}
+
+const openLink = createRoute({
+  getParentRoute: () => root,
+  path: "/links/open",
+  beforeLoad: ({ location }) => requireIdentity(location.href),
+  component: lazyRouteComponent(() => import("./pages/auth/OpenLink"), "OpenLink"),
+});
+
 const app = createRoute({
   getParentRoute: () => root,
   id: "app",
   // Pages read their parameters with `useSearchParam`.
   validateSearch: (search: Record<string, unknown>) => search as Record<string, string | undefined>,
-  beforeLoad: async ({ location }) => {
-    const identity = await queryClient.ensureQueryData(sessionQuery);
-    if (!identity) throw redirect({ to: "/sign-in", search: { to: location.href }, replace: true });
-    return { identity };
-  },
+  beforeLoad: ({ location }) => requireIdentity(location.href),
   component: lazyRouteComponent(signedInPages, "Shell"),
   notFoundComponent: NotFound,
 });
@@ -172,6 +183,7 @@ export const router = createRouter({
     accept,
     signUp,
     resetPassword,
+    openLink,
     app.addChildren([home, admin, account, help, organizationTree]),
   ]),
   context: {},

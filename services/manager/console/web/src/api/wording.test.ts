@@ -7,6 +7,7 @@ test.each([
   ["lower config.autoscaling.min_size, or replace it", "lower “Minimum machines”, or replace it"],
   ["accept that with --allow-inconsistent-volumes", "accept that with “Allow inconsistent volumes”"],
   ["`roadstead cluster resume` starts it", "“Resume held work”, under Workloads, starts it"],
+  ["its setting confinement.internal_load_balancers", "its setting “Make all load balancers internal”"],
   ["exceeded quota for deleted_clusters: limit 1", "exceeded quota for deleted clusters: limit 1"],
   ["run `roadstead cell replace a` if it is lost", "run `roadstead cell replace a` if it is lost"],
 ])("%s", (message, expected) => expect(forConsole(message)).toBe(expected));

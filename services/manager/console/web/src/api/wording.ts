@@ -21,6 +21,7 @@ const RULES: readonly (readonly [RegExp, string])[] = [
   [/\bdrain_timeout_seconds\b/g, "“Wait for a blocked drain”"],
   [/use on_demand or spot_or_on_demand/g, "choose “On demand” or “Spot, or else on demand”"],
   [/setting allowed_cloud_resources/g, "“Cloud resources”, under Settings"],
+  [/confinement\.internal_load_balancers/g, "“Make all load balancers internal”"],
   [/\ballowed_sources\b/g, "allowed sources"],
 
   [/in the console or with `roadstead cluster wake`/g, "on its overview"],

@@ -17,7 +17,7 @@ import { adminSections } from "./admin/sections";
 import { NotFound } from "./Failed";
 import { Frame, useUrlBelow } from "./Frame";
 import { allowedSections, pageUrl } from "./navigation";
-import { organizationSections } from "./organization/sections";
+import { linkOnlySections, organizationSections } from "./organization/sections";
 import { SuspensionBanner } from "./organization/SuspensionBanner";
 
 export const AccountArea = () => (
@@ -56,16 +56,18 @@ function StaffPages() {
 }
 
 export function OrganizationArea() {
+  return useRights().role === "guest" ? <GuestArea /> : <OrganizationFrame sections={organizationSections} />;
+}
+
+function GuestArea() {
+  const hasClusters = useLive(useRights().org).shown.clusters.size > 0;
+  return <OrganizationFrame sections={hasClusters ? organizationSections : linkOnlySections} />;
+}
+
+function OrganizationFrame({ sections }: { sections: typeof organizationSections }) {
   const rights = useRights();
-  return (
-    <Frame
-      name={rights.org}
-      root={`/o/${rights.org}`}
-      path={calls.org(rights.org)}
-      sections={organizationSections}
-      access={rights}
-    />
-  );
+  const { org } = rights;
+  return <Frame name={org} root={`/o/${org}`} path={calls.org(org)} sections={sections} access={rights} />;
 }
 
 /** Opens the first page that the user's role allows. */

@@ -18,9 +18,11 @@ type Props<T> = {
   columns: readonly Column<T>[];
   id: (row: T) => string;
   empty: ReactNode;
+  /** Says how to find the rows that are not loaded. The default names the top bar's search. */
+  searchHint?: string;
 };
 
-export function PagedTable<T extends object>({ label, path, columns, id, empty }: Props<T>) {
+export function PagedTable<T extends object>({ label, path, columns, id, empty, searchHint }: Props<T>) {
   const first = `${path}${path.includes("?") ? "&" : "?"}limit=${PAGE_SIZE}`;
   const list = useInfiniteQuery({
     queryKey: ["resource", path, "pages"],
@@ -39,7 +41,8 @@ export function PagedTable<T extends object>({ label, path, columns, id, empty }
       {rows && <DataTable label={label} rows={rows} columns={columns} id={id} filterParam="q" empty={empty} />}
       {list.hasNextPage && (
         <p className="hint">
-          The table and its filter have the first {rows?.length.toLocaleString()}. Search, in the top bar, finds all.{" "}
+          The table and its filter have the first {rows?.length.toLocaleString()}.{" "}
+          {searchHint ?? "Search, in the top bar, finds all."}{" "}
           <Button busy={list.isFetchingNextPage} onClick={() => void list.fetchNextPage()}>
             Load more
           </Button>

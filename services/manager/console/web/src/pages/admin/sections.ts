@@ -47,6 +47,13 @@ export const adminSections: readonly Section<Rights>[] = [
       { path: "organizations", title: "Organizations", Page: lazy(() => import("./Organizations")) },
       { path: "clusters", title: "All clusters", Page: lazy(() => import("./Clusters")) },
       {
+        path: "hosted-links",
+        title: "All links",
+        keywords: "host abuse turn off origin",
+        needs: may("list_fleet_links"),
+        Page: lazy(() => import("./HostedLinks")),
+      },
+      {
         path: "sign-ups",
         title: "Sign-ups",
         keywords: "approve",

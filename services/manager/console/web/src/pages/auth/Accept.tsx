@@ -92,15 +92,18 @@ function Join({ code, details }: Found) {
         if (thrown instanceof ApiError && thrown.status === 401 && !needsSecondFactor(thrown)) setKnown(true);
         throw thrown;
       }
+      // The link's edge then signs the guest in, through `/links/open`.
+      if (details.link_url) return location.replace(details.link_url);
       await clearUserData();
       await navigate({ to: "/", replace: true });
     }),
   );
-  const { email, organization, role, invited_by } = details;
+  const { email, organization, role, invited_by, link_url } = details;
   const summary = (
     <p>
       {invited_by ? `${invited_by} invites` : "This invites"} <strong>{email}</strong> to{" "}
       {organization ? <strong>{organization}</strong> : "the staff of this service"}, with the {role} role.
+      {link_url && " You then go on to the link that is shared with you."}
     </p>
   );
   if (isLinked) {

@@ -8,7 +8,7 @@ import { Button, Form, TextField } from "../../ui/basics";
 import { useSubmit } from "../../ui/submit";
 import { AuthLayout } from "./AuthLayout";
 import { IssuerButton } from "./IssuerButton";
-import { useSignUpPolicy } from "./linkedAccount";
+import { rememberReturn, useSignUpPolicy } from "./linkedAccount";
 import { secondFactor, useSecondFactor } from "./SecondFactor";
 
 export function SignIn() {
@@ -48,7 +48,9 @@ export function SignIn() {
         {codeField}
       </Form>
       <p>
-        <a href="/sso">Use single sign-on</a>
+        <a href="/sso" onClick={() => rememberReturn(to)}>
+          Use single sign-on
+        </a>
       </p>
       <p>
         <Link to="/reset-password">Forgot your password?</Link>

@@ -22,10 +22,16 @@ export function useIsLinked(): boolean {
   return security.data?.linked === true;
 }
 
+/** Sets the path that the console opens after this tab's next single sign-on, of the operator or an organization. */
+export function rememberReturn(path: string | undefined): void {
+  if (path) sessionStorage.setItem(RETURN_KEY, path);
+  else sessionStorage.removeItem(RETURN_KEY);
+}
+
 /** Leaves for the issuer. After the sign-in, the console opens the path `returnTo`. */
 export async function openIssuer(returnTo: string | undefined, path = "/sso/_fleet/start", body?: unknown) {
   const { url } = await request<{ url: string }>(path, { method: "POST", body });
-  if (returnTo) sessionStorage.setItem(RETURN_KEY, returnTo);
+  rememberReturn(returnTo);
   location.assign(url);
 }
 

@@ -79,6 +79,7 @@ function ForkDialog({ moment: { point, text }, onClose }: { moment: Moment; onCl
   });
 
   const [consent, setConsent] = useState<Consent>({});
+  const [withLinkGuests, setWithLinkGuests] = useState(false);
   const [nodes, setNodes] = useState(size.nodes);
   useEffect(() => {
     const timer = setTimeout(() => setNodes(size.nodes), TYPING_DELAY_MS);
@@ -94,6 +95,7 @@ function ForkDialog({ moment: { point, text }, onClose }: { moment: Moment; onCl
       name: String(form.get("name")).trim(),
       ...withoutUnset(size),
       ...choices,
+      ...(withLinkGuests && { with_link_guests: true }),
       point: previewedPoint(point, preview.data),
     });
     liveOf(org).put({ type: "cluster", value: forked.cluster });
@@ -118,6 +120,14 @@ function ForkDialog({ moment: { point, text }, onClose }: { moment: Moment; onCl
         hint="The fork gets its own copy of each cloud volume, from a snapshot."
         {...flag("with_volumes")}
       />
+      {Boolean(cluster.links?.length) && (
+        <CheckField
+          label="Share the links with the same people"
+          hint="The fork gets its own private links. Without this, only people who can edit the fork can open them."
+          checked={withLinkGuests}
+          onChange={setWithLinkGuests}
+        />
+      )}
       <Fields fields={sizeFields} value={size} onChange={setSize} />
       <details>
         <summary>Let the fork act on the outside world</summary>

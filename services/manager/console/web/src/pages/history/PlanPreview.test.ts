@@ -41,3 +41,13 @@ test("each pool has its size, machine type and zones", () => {
   const pools = [{ name: "db", size: 2, machine_type: "large", zones: ["a", "b"] }];
   expect(render({ pools })).toContain("db</th><td>2</td><td>large</td><td>a, b</td>");
 });
+
+test("each link has its Service, and the people of the source's link", () => {
+  const target = { namespace: "web", service: "api", port: "80" };
+  const links = [
+    { name: "api", target, guests: ["ann@example.com"] },
+    { name: "own", target, guests: [] },
+  ];
+  const text = render({ links }).replace(/(<[^>]+>)+/g, "|");
+  expect(text).toContain("|api|web/api:80|ann@example.com|own|web/api:80|Nobody|");
+});

@@ -7,6 +7,8 @@ import { forConsole } from "../../api/wording";
 import { Note, Table } from "../../ui/basics";
 import { Loaded } from "../../ui/layout";
 import { capitalized, counted, formatTime } from "../../ui/units";
+import { peopleText } from "../links/access";
+import { targetText } from "../links/targets";
 import { type Consent, ConsentFields } from "./ConsentFields";
 import { NewVolumes } from "./NewVolumes";
 import { type PreviewOutcome, relevantConsents } from "./previews";
@@ -49,6 +51,7 @@ export function Plan({ of }: { of: PreviewOutcome }) {
       <Blocked {...of} />
       <NewVolumes {...of} />
       <NewPools {...of} />
+      <NewLinks {...of} />
     </>
   );
 }
@@ -114,6 +117,21 @@ function NewPools({ pools = [] }: RestorePreview) {
           <td>{size}</td>
           <td>{machine_type || "The provider's default"}</td>
           <td>{zones.join(", ") || "None"}</td>
+        </tr>
+      ))}
+    </Table>
+  );
+}
+
+function NewLinks({ links = [] }: RestorePreview) {
+  if (links.length === 0) return null;
+  return (
+    <Table label="New links" head={["New private link", "Service", "The source's link is shared with"]}>
+      {links.map(({ name, target, guests }) => (
+        <tr key={name}>
+          <th scope="row">{name}</th>
+          <td className="wrap">{targetText(target)}</td>
+          <td className="wrap">{peopleText(guests) || "Nobody"}</td>
         </tr>
       ))}
     </Table>

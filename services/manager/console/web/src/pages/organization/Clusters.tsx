@@ -1,16 +1,17 @@
 /** Lists the organization's clusters, with live updates. */
 
 import { Link } from "@tanstack/react-router";
-import { useMemo } from "react";
+import { lazy, Suspense, useMemo } from "react";
 import type { Cluster, NodePool, Operation } from "../../api/types";
 import { forConsole } from "../../api/wording";
 import { byName, operationsOf, poolsOf, useLive } from "../../live";
 import { useRights } from "../../rights";
-import { Age, Badge, Empty, Progress } from "../../ui/basics";
+import { Age, Badge, Button, Empty, Progress } from "../../ui/basics";
 import { SelectField } from "../../ui/controls";
 import { type Column, DataTable } from "../../ui/DataTable";
 import { Icon } from "../../ui/icons";
 import { Heading } from "../../ui/layout";
+import { DropMenu } from "../../ui/overlays";
 import { useSearchParam } from "../../ui/search";
 import { capitalized, formatTime } from "../../ui/units";
 import { withoutForkSteps } from "../activity/forkSteps";
@@ -26,8 +27,14 @@ const choices = (values: readonly string[]) => [
   ...values.map((value) => ({ value, text: value })),
 ];
 
+const openColumn: Column<Cluster> = { title: "", cell: (one) => <OpenLinks cluster={one} /> };
+
+const SharedLinks = lazy(() =>
+  import("../links/SharedLinks").then(({ SharedLinksCard }) => ({ default: SharedLinksCard })),
+);
+
 export default function Clusters() {
-  const { org, can } = useRights();
+  const { org, role, can } = useRights();
   const live = useLive(org);
   const clusters = byName(live.shown.clusters);
   const [state, setState] = useSearchParam("health");
@@ -40,6 +47,7 @@ export default function Clusters() {
       ),
     [clusters, state, version],
   );
+  const hasLinks = clusters.some((one) => one.links?.length);
   const columns = useMemo(
     (): Column<Cluster>[] => [
       {
@@ -66,9 +74,11 @@ export default function Clusters() {
         value: (one) => -Date.parse(one.created_at),
         cell: (one) => <Age of={one.created_at} />,
       },
+      ...(hasLinks ? [openColumn] : []),
     ],
-    [org, live],
+    [org, live, hasLinks],
   );
+  const seesAllClusters = role === "admin" || role === "operator";
   const create = can("create_cluster") && (
     <Link to="/o/$org/$tab" params={{ org, tab: "new-cluster" }} className="button primary">
       <Icon name="plus" /> Create cluster
@@ -101,8 +111,34 @@ export default function Clusters() {
           empty={<Empty title="No cluster has this health and version">Choose “All” to see every cluster.</Empty>}
         />
       )}
+      <Suspense>{!seesAllClusters && can("list_organization_links") && <SharedLinks />}</Suspense>
     </>
   );
+}
+
+/** Opens a cluster's link, or offers its links if it has several. */
+function OpenLinks({ cluster: { name, links = [] } }: { cluster: Cluster }) {
+  const [first] = links;
+  if (!first) return null;
+  if (links.length === 1) {
+    const label = `Open the link of ${name}`;
+    return (
+      <a href={first.url} target="_blank" rel="noopener noreferrer" className="button quiet" aria-label={label}>
+        Open
+      </a>
+    );
+  }
+
+  const trigger = (
+    <Button variant="quiet" aria-label={`Open a link of ${name}`}>
+      Open <Icon name="chevron" />
+    </Button>
+  );
+  const entries = links.map((link) => ({
+    text: link.name,
+    onSelect: () => void window.open(link.url, "_blank", "noopener,noreferrer"),
+  }));
+  return <DropMenu trigger={trigger} entries={entries} />;
 }
 
 export function ClusterState({ cluster, operations }: { cluster: Cluster; operations: readonly Operation[] }) {

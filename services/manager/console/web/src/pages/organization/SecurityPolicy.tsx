@@ -1,6 +1,6 @@
 /** The requirements that an organization sets for its people and for operators. */
 
-import type { Member, SecurityPolicy as Policy } from "../../api/types";
+import type { Member, OrganizationLink, SecurityPolicy as Policy } from "../../api/types";
 import { useRights } from "../../rights";
 import type { FieldSpec } from "../../ui/fields";
 import { counted } from "../../ui/units";
@@ -19,13 +19,21 @@ const fields: readonly FieldSpec[] = [
     ],
   },
   { name: "require_grant_approval", label: "An admin approves each access by an operator", type: "switch" },
+  {
+    name: "forbid_public_links",
+    label: "Forbid public links",
+    type: "switch",
+    hint: "Every link then needs a sign-in. Links can still be shared with people.",
+  },
 ];
 
-/** Says who loses access through a change. */
+/** Says who loses or gains access through a change. */
 function consequences(
-  { required_sign_in, require_grant_approval }: Policy,
+  { required_sign_in, require_grant_approval, forbid_public_links }: Policy,
   members: readonly Member[] | undefined,
+  links: readonly OrganizationLink[] | undefined,
 ): string[] {
+  const publicLinks = links?.filter((link) => link.public).length;
   const active = members?.filter((member) => !member.invited);
   const withoutFactor = active
     ? `${active.filter((member) => !member.second_factor).length} of ${counted(active.length, "member")}`
@@ -37,21 +45,27 @@ function consequences(
       `The passwords and API tokens of ${active ? counted(active.length, "member") : "all members"} will stop working here. An admin with a second factor can still use this page.`,
     require_grant_approval === true &&
       "The present grants of operators will end, and the API tokens that operators have created will be deleted.",
+    forbid_public_links === true &&
+      publicLinks !== 0 &&
+      `${publicLinks ? counted(publicLinks, "public link") : "Public links"} will need a sign-in at once.`,
+    forbid_public_links === false && "Links that were made public earlier will be open to anyone again.",
   ].filter((message) => message !== false);
 }
 
-/** An admin who does not meet the policy may use this card, but cannot list the members. */
+/** An admin who does not meet the policy may use this card, but cannot list members or links. */
 export function PolicyCard({
   path,
   editable,
   members,
+  links,
 }: {
   path: string;
   editable: boolean;
   members?: readonly Member[] | undefined;
+  links?: readonly OrganizationLink[] | undefined;
 }) {
   const review = async (patch: Policy) => {
-    const messages = consequences(patch, members);
+    const messages = consequences(patch, members, links);
     return { needs_confirmation: messages.length > 0, messages };
   };
   return (
@@ -66,12 +80,14 @@ export function PolicyCard({
 }
 
 export default function SecurityPolicy({ path }: { path: string }) {
+  const { can } = useRights();
   return (
     <div className="settings">
       <PolicyCard
         path={path}
-        editable={useRights().can("update_security_policy")}
+        editable={can("update_security_policy")}
         members={useResources<Member>(`${path}/members`).data}
+        links={useResources<OrganizationLink>(can("list_organization_links") ? `${path}/links` : undefined).data}
       />
     </div>
   );

@@ -8,6 +8,15 @@ import Clusters from "./Clusters";
 
 const may = (operation: OperationId) => (rights: Rights) => rights.can(operation);
 
+/** For a guest who sees no cluster. The page takes the place of the list of clusters, to which every start leads. */
+export const linkOnlySections: readonly Section<Rights>[] = [
+  {
+    title: "Links",
+    icon: "globe",
+    pages: [{ path: "clusters", title: "Links", Page: lazy(() => import("../links/SharedLinks")) }],
+  },
+];
+
 export const organizationSections: readonly Section<Rights>[] = [
   {
     title: "Clusters",
@@ -107,7 +116,7 @@ export const organizationSections: readonly Section<Rights>[] = [
       {
         path: "security",
         title: "Security",
-        keywords: "policy second factor",
+        keywords: "policy second factor public links",
         needs: may("get_security_policy"),
         Page: lazy(() => import("./SecurityPolicy")),
       },

@@ -1,4 +1,4 @@
-/** The overview of a cluster: its problems, its applications with their addresses, its capacity and its cost. */
+/** The overview of a cluster: its problems, its links and applications, its capacity and its cost. */
 
 import { useQuery } from "@tanstack/react-query";
 import { Link } from "@tanstack/react-router";
@@ -19,6 +19,7 @@ import { useLinks } from "../cluster/links";
 import { NamespaceSelect, useNamespace } from "../cluster/NamespaceSelect";
 import { HibernatedNote } from "../cluster/Notes";
 import "../clusters.css";
+import { LinksCard } from "../links/LinksCard";
 import { SimulatedNote } from "../nodes/SimulatedNote";
 import { useSideCollection } from "../resources/hooks";
 import { ResourceCharts } from "../resources/ResourceCharts";
@@ -62,6 +63,7 @@ export default function Overview() {
       <Heading title="Overview" actions={share} />
       <ConfinementNote />
       <ControlPlaneHealth />
+      <LinksCard />
       <div className="columns">
         <Capacity />
         <Cost />
@@ -120,7 +122,7 @@ function ConfinementNote() {
   return (
     <Note>
       This cluster is confined. {confinement.block_outbound && `Its pods cannot connect to the outside${exception}. `}
-      {confinement.internal_load_balancers && "Its load balancers are internal. "}
+      {confinement.internal_load_balancers && "Its load balancers are internal, and its links private. "}
       {can("update_cluster_settings") && <Link {...links.tab("network")}>Change that</Link>}
     </Note>
   );
@@ -161,6 +163,7 @@ function Dashboard({ usage }: { usage: ClusterUsage }) {
   const workloads = useWorkloads(namespace);
   const nodes = useSideCollection(seesNodes ? "nodes" : undefined, undefined);
   const quotas = useSideCollection("resourcequotas", namespace);
+  const services = useSideCollection("services", namespace);
   const pods = useMemo(() => workloads.items.flatMap((row) => row.pods), [workloads.items]);
   const failingWorkloads = useMemo(() => workloadFindings(workloads.items), [workloads.items]);
   const findings = [
@@ -215,6 +218,7 @@ function Dashboard({ usage }: { usage: ClusterUsage }) {
         )}
       </div>
       {findings.length > 0 && <NeedsAttention findings={findings} />}
+      <LinksCard services={services.items} namespace={namespace} />
       {isKnown && <Applications workloads={workloads.items} namespace={namespace} />}
       <div className="columns">
         <Capacity nodes={nodes.items} pods={namespace ? undefined : pods} />

@@ -1,28 +1,47 @@
-/** A form that creates a Deployment and, optionally, its Service. */
+/** A form that creates a Deployment and, optionally, its Service and a link. */
 
 import { Link, useNavigate } from "@tanstack/react-router";
 import { useState } from "react";
-import { asApiError } from "../../api/http";
+import * as calls from "../../api/calls";
+import { asApiError, request } from "../../api/http";
+import type { CreateLink, Link as ClusterLink, LinkTarget } from "../../api/types";
 import { newDeployment, newService } from "../../kube/actions";
 import { useCan, useCollection, useKube } from "../../kube/hooks";
 import { resourcePath } from "../../kube/resources";
+import { useRights } from "../../rights";
 import { Button, Card, Empty, Form, Note, TextField } from "../../ui/basics";
 import { plainOptions, SelectField } from "../../ui/controls";
 import { DraftGuard } from "../../ui/drafts";
 import { Heading } from "../../ui/layout";
 import { showToast, showWarningToast } from "../../ui/overlays";
 import { useSubmit } from "../../ui/submit";
+import { useCluster } from "../cluster/context";
 import { useLinks } from "../cluster/links";
 import { useNamespace, useNamespaceNames } from "../cluster/NamespaceSelect";
+import { useDefaults } from "../defaults";
+import { linkName } from "../links/targets";
 import { NAME_RULES, PORT_RULES, SERVICE_TYPES, servicesPath } from "./Actions";
 import "./resources.css";
 
+/** A link needs a Service, but no address outside the cluster. */
+const WITH_LINK = { value: "link", text: "With a link", hint: "A web address that is private until you share it." };
+
+/** Creates a link that is named after its Service. `path` is the REST path of the cluster's links. */
+async function createLink(path: string, target: LinkTarget): Promise<void> {
+  const taken = (await calls.all<ClusterLink>(path)).map(({ name }) => name);
+  const body: CreateLink = { name: linkName(target.service, taken), target };
+  await request(path, { method: "POST", body });
+}
+
 export default function Deploy() {
+  const { org, cluster } = useCluster();
+  const { can } = useRights();
+  const offersLink = !useDefaults().links_refusal && can("create_link");
   const kube = useKube();
   const links = useLinks();
   const navigate = useNavigate();
   const [namespace, setNamespace] = useState(useNamespace() ?? "default");
-  const [type, setType] = useState("");
+  const [type, setType] = useState(offersLink ? WITH_LINK.value : "");
   const [hasInput, setHasInput] = useState(false);
   const mayListNodes = useCan(undefined)("list", "", "nodes");
   const nodes = useCollection(mayListNodes ? "/api/v1/nodes" : undefined, { table: true, metadataOnly: true });
@@ -37,8 +56,10 @@ export default function Deploy() {
       command: text("command"),
       port: port || undefined,
     });
+    const hasLink = type === WITH_LINK.value;
+    const selector = deployment.spec.selector.matchLabels;
     const service = type
-      ? newService({ name, type, selector: deployment.spec.selector.matchLabels, port, targetPort: port })
+      ? newService({ name, type: hasLink ? "ClusterIP" : type, selector, port, targetPort: port })
       : undefined;
     const deployments = resourcePath(
       { group: "apps", version: "v1", plural: "deployments", namespaced: true },
@@ -55,15 +76,24 @@ export default function Deploy() {
       onWarning: (header) => (warning = header.replace(/^299 - /, "Warning: ")),
     });
     showToast(`Created the Deployment ${name}`, warning);
-    if (service) {
-      await kube
-        .request(servicesPath(namespace), { method: "POST", body: service })
-        .catch((thrown: unknown) =>
-          showWarningToast(
-            "The app was deployed without its Service",
-            `Choose Expose to add one. The reason: ${asApiError(thrown).detail}`,
-          ),
-        );
+
+    // The app exists now, so a failure leads on to its page, whose button adds the missing part.
+    const add = async (part: string, button: string, creation: Promise<unknown>) => {
+      try {
+        await creation;
+        return true;
+      } catch (thrown) {
+        const advice = `Choose ${button} to add one. The reason: ${asApiError(thrown).detail}`;
+        showWarningToast(`The app was deployed without its ${part}`, advice);
+        return false;
+      }
+    };
+    const hasService =
+      service !== undefined &&
+      (await add("Service", "Expose", kube.request(servicesPath(namespace), { method: "POST", body: service })));
+    if (hasService && hasLink) {
+      const target = { namespace, service: name, port: String(port) };
+      await add("link", "Create link", createLink(`${calls.cluster(org, cluster.id)}/links`, target));
     }
     await navigate(links.object("deployments.apps", { namespace, name }));
   });
@@ -114,7 +144,7 @@ export default function Deploy() {
             />
             <SelectField
               label="Expose"
-              options={[{ value: "", text: "No" }, ...SERVICE_TYPES]}
+              options={[{ value: "", text: "No" }, ...(offersLink ? [WITH_LINK] : []), ...SERVICE_TYPES]}
               value={type}
               onChange={setType}
               hint="Creates a Service with an address."

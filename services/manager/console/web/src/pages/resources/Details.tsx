@@ -13,7 +13,7 @@ import { Data } from "./Data";
 import { type Fact, factsOf, shorten } from "./facts";
 import { fieldValue, useOwnerTree, useSideCollection } from "./hooks";
 import { PodDiagnosis } from "./PodDiagnosis";
-import { OwnerTree, Pods, References, Services } from "./Related";
+import { Links, OwnerTree, Pods, References, Services } from "./Related";
 import type { ObjectProps } from "./views";
 
 /** These tables show whole messages, so they cannot be virtual. The YAML view and the Events page have the rest. */
@@ -41,6 +41,7 @@ export default function Details(props: ObjectProps) {
       {deletionTimestamp && finalizers?.length ? (
         <Note tone="busy">The deletion waits for these finalizers: {shorten(finalizers.join(", "))}</Note>
       ) : null}
+      <Links {...props} />
       <div className="object-cards">
         <Summary {...props} />
         <References {...props} />

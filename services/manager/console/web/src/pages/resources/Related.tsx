@@ -3,7 +3,7 @@
 import { Link } from "@tanstack/react-router";
 import { useMemo } from "react";
 import { podReady, podRestarts, readyCount, servicePorts } from "../../kube/format";
-import { useCan, useDiscovery } from "../../kube/hooks";
+import { useCan, useDiscovery, useKube } from "../../kube/hooks";
 import { keyOf } from "../../kube/listwatch";
 import type { TreeRow } from "../../kube/owners";
 import { podTemplate, type Reference, references, selects } from "../../kube/related";
@@ -12,6 +12,7 @@ import type { AnyObject } from "../../kube/types";
 import { Card, Definitions, Empty } from "../../ui/basics";
 import { type Column, DataTable } from "../../ui/DataTable";
 import { ObjectLink, useLinks } from "../cluster/links";
+import { LinksCard } from "../links/LinksCard";
 import { ageColumn, createdColumn, nameColumn, NameLink, namespaceColumn, ObjectState, stateColumn } from "./columns";
 import { type Fact, ServiceAddress } from "./facts";
 import { useSideCollection } from "./hooks";
@@ -77,6 +78,18 @@ export function Services({ resource, object }: ObjectProps) {
       <DataTable label="Services" rows={rows} columns={serviceColumns} id={keyOf} empty={null} />
     </Card>
   );
+}
+
+/** The links to a Service, or to the Services of a workload. They are not part of the cluster's history. */
+export function Links({ resource, object }: ObjectProps) {
+  const { revision } = useKube();
+  const { namespace } = object.metadata;
+  const template = resource.group === "apps" ? podTemplate(resource.id, object) : undefined;
+  const { items } = useSideCollection(template && "services", namespace);
+  const services =
+    resource.id === "services" ? [object] : items.filter((service) => selects(service, template?.metadata?.labels));
+  if (services.length === 0 || revision) return null;
+  return <LinksCard services={services} namespace={namespace} onlyToServices />;
 }
 
 const podColumns: readonly Column<AnyObject>[] = [

@@ -52,7 +52,7 @@ const confinementFields: readonly FieldSpec[] = [
     name: "confinement.internal_load_balancers",
     label: "Make all load balancers internal",
     type: "switch",
-    hint: "Without this, they are public unless their Service asks otherwise.",
+    hint: "Without this, they are public unless their Service asks otherwise, and links can be public.",
   },
 ];
 
