@@ -31,7 +31,6 @@ mod services;
 mod stock_node;
 mod store;
 mod subject;
-mod table;
 mod tenants;
 mod traffic;
 mod workloads;
@@ -39,11 +38,10 @@ mod workloads;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use clap::Parser;
+use dev_testkit::table::{self, ResultRow, print};
 use dev_testkit::{FleetOptions, TestFleet};
-
-use crate::table::{ResultRow, print};
 
 /// The values that `--only` accepts.
 const SECTIONS: &[&str] = &[
@@ -79,6 +77,7 @@ const SECTIONS: &[&str] = &[
     "search",
     "neighbors",
     "autoscaler",
+    "links",
 ];
 
 #[derive(Debug, Parser)]
@@ -341,6 +340,10 @@ fn main() -> Result<()> {
         results.record("restart", runtime.block_on(arguments.store.restart(&arguments.binary)));
     }
 
+    if arguments.is_selected("links") {
+        results.record("links", run_link_bench().map(|()| Vec::new()));
+    }
+
     if !results.rows.is_empty() {
         print(&results.rows);
     }
@@ -352,6 +355,15 @@ fn main() -> Result<()> {
             results.errors.iter().map(|error| format!("{error:#}")).collect::<Vec<_>>().join("; ")
         ),
     }
+}
+
+/// Runs the section `links`. It is a program of its own, so that it can be built without the servers.
+fn run_link_bench() -> Result<()> {
+    let program = std::env::current_exe()?.with_file_name("dev-link-bench");
+    let status = std::process::Command::new(&program).status();
+    let status = status.with_context(|| format!("failed to start {}", program.display()))?;
+    ensure!(status.success(), "{} has failed: {status}", program.display());
+    Ok(())
 }
 
 /// Runs the benchmarks for one cell with many clusters. Each one runs while the data of all earlier ones is

@@ -22,10 +22,12 @@ mod process;
 mod s3;
 mod scenarios;
 mod smtp;
+pub mod table;
 mod terraform;
 mod time_limits;
 mod tools;
 mod transcript;
+pub mod usage;
 mod webhook;
 pub mod webhook_pod;
 

@@ -20,6 +20,7 @@ mod features;
 mod image;
 mod kubectl;
 mod layers;
+mod link_bench;
 mod lint;
 mod machine;
 mod nextest;
@@ -228,17 +229,25 @@ fn execute(task: XtaskCommand) -> Result<()> {
             nextest::install(&target_dir()?)?;
             packages::install_for_tests()?;
             kubectl::install(&target_dir()?)?;
-            test_run::install_tools(tiers::TestTier::Long, &build_console()?)
+            test_run::install_tools(tiers::TestTier::Long, &build_console()?)?;
+            packages::install_traefik(&target_dir()?)
         }
         XtaskCommand::Console => build_console().map(drop),
         XtaskCommand::Terraform { data } => terraform::publish(&root()?, &target_dir()?, &data),
         XtaskCommand::Bench { arguments } => {
+            if let Err(error) = packages::install_traefik(&target_dir()?) {
+                eprintln!("xtask: links cannot be compared with Traefik: {error:#}");
+            }
+            if let Some(arguments) = link_bench::arguments_if_alone(&arguments) {
+                return link_bench::run_alone(arguments);
+            }
+
             if let Err(error) = packages::install_for_tests().and_then(|()| python::moto(&target_dir()?)) {
                 eprintln!("xtask: some benchmarks cannot run: {error:#}");
             }
             let node = prepare_browser_tests();
             let packages = ["--package=roadstead", "--package=roadstead-node", "--package=dev-bench"];
-            run(cargo().args(["build", "--release"]).args(packages))?;
+            run(cargo().args(["build", "--release"]).args(packages).arg(link_bench::PACKAGE_FLAG))?;
 
             let release = target_dir()?.join("release");
             let mut bench = std::process::Command::new(release.join("dev-bench"));

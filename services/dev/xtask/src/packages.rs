@@ -49,6 +49,9 @@ const SEAWEEDFS: &str = "seaweedfs=4.18";
 /// The stock control plane that applications are moved from and to. conda-forge has no newer versions.
 const CONTROL_PLANE: &str = "kubernetes-server=1.34.3 etcd=3.4.16";
 
+/// The proxy with which the benchmarks compare links.
+const TRAEFIK: &str = "traefik=3.7.1";
+
 /// The libraries of HAProxy and PgBouncer that a minimal Debian lacks.
 const SERVER_LIBRARIES: &[RequiredPackage] = &[
     ("/usr/share/doc/liblua5.3-0", "liblua5.3-0"),
@@ -74,6 +77,11 @@ pub fn install_seaweedfs(target: &Path) -> Result<()> {
 /// Puts `etcd`, `kube-apiserver` and `kube-controller-manager` in `target/tools/control-plane/bin`.
 pub fn install_control_plane(target: &Path) -> Result<()> {
     tools::from_conda(target, "control-plane", CONTROL_PLANE).map(drop)
+}
+
+/// Puts `traefik` in `target/tools/traefik/bin`.
+pub fn install_traefik(target: &Path) -> Result<()> {
+    tools::from_conda(target, "traefik", TRAEFIK).map(drop)
 }
 
 pub fn install_java() -> Result<()> {

@@ -41,8 +41,8 @@ impl TestTier {
     /// Returns the packages that this tier does not build.
     pub fn excluded_packages(self) -> &'static [&'static str] {
         match self {
-            TestTier::Default => &["cloud-aws", "dev-bench", clients::PROVIDER],
-            TestTier::SystemSample => &["cloud-aws", "dev-bench"],
+            TestTier::Default => &["cloud-aws", "dev-bench", "dev-link-bench", clients::PROVIDER],
+            TestTier::SystemSample => &["cloud-aws", "dev-bench", "dev-link-bench"],
             TestTier::System | TestTier::Long => &[],
         }
     }

@@ -24,7 +24,6 @@ use futures::stream::{self, StreamExt, TryStreamExt};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use reqwest::Method;
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
@@ -80,12 +79,11 @@ struct LargeCluster<'a> {
 
 impl LargeClusterBench {
     pub async fn run(&self, binary: &Path) -> Result<Vec<ResultRow>> {
-        let max_files = getrlimit(Resource::Nofile).maximum;
-        setrlimit(Resource::Nofile, Rlimit { current: max_files, maximum: max_files })?;
+        let max_files = dev_testkit::usage::raise_file_limit()?;
         let mut fleet =
             TestFleet::start_binary(binary, FleetOptions { demo: false, ..FleetOptions::default() })?;
         // A gateway has one connection for two files, and gives a cluster an eighth of its free connections.
-        let fits_gateway = max_files.is_none_or(|files| files / 20 > self.large_nodes as u64);
+        let fits_gateway = max_files / 20 > self.large_nodes as u64;
         if !fits_gateway {
             // A cluster may hold half of the cell's connections, and a direct one needs only one file.
             fleet.stop()?;

@@ -19,11 +19,11 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use base_ids::Slug;
 use base_poll::Wait;
+use dev_testkit::usage::raise_file_limit;
 use dev_testkit::{FleetOptions, Kubeconfig, TestFleet, WebhookServer, command_line_of};
 use fleet_model::plan::SIGN_UP_PLAN;
 use fleet_model::{CreateCluster, CreateToken, Role};
 use futures::future::try_join_all;
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::runtime::Runtime;
 use tokio::time::{Instant, timeout};
 
@@ -450,13 +450,6 @@ fn start_hanging_webhook(calls: Arc<AtomicU64>) -> Result<WebhookServer> {
 /// Returns a runtime on the calling thread. An attacker on it cannot take more than one core from the fleet.
 fn runtime() -> Result<Runtime> {
     Ok(tokio::runtime::Builder::new_current_thread().enable_all().build()?)
-}
-
-/// Raises the limit on open files to the hard limit, and returns it.
-fn raise_file_limit() -> Result<u64> {
-    let maximum = getrlimit(Resource::Nofile).maximum;
-    setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum })?;
-    maximum.context("the limit on open files is unknown")
 }
 
 fn millis(duration: Duration) -> String {
