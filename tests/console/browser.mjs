@@ -11,7 +11,7 @@ import { chromium } from "playwright-core";
 /** Generous enough for any single action on a busy two-core machine. */
 export const TIMEOUT_MS = 60_000;
 
-/** Returns a new home directory in which Chromium trusts the CA in NODE_EXTRA_CA_CERTS, as Node.js does. */
+/** Returns a new home directory in which Chromium trusts the CAs in NODE_EXTRA_CA_CERTS and CONSOLE_LINKS_CA. */
 function trustingHome() {
   const { path: home, remove } = mkdtempDisposableSync(join(tmpdir(), "roadstead-browser-"));
   process.on("exit", remove);
@@ -20,26 +20,23 @@ function trustingHome() {
   const database = join(home, ".pki/nssdb");
   mkdirSync(database, { recursive: true });
   execFileSync("certutil", ["-d", `sql:${database}`, "-N", "--empty-password"]);
-  execFileSync("certutil", [
-    "-d",
-    `sql:${database}`,
-    "-A",
-    "-n",
-    "fleet",
-    "-t",
-    "C,,",
-    "-i",
-    process.env.NODE_EXTRA_CA_CERTS,
-  ]);
+  const files = { fleet: process.env.NODE_EXTRA_CA_CERTS, links: process.env.CONSOLE_LINKS_CA };
+  for (const [name, file] of Object.entries(files))
+    if (file) execFileSync("certutil", ["-d", `sql:${database}`, "-A", "-n", name, "-t", "C,,", "-i", file]);
   return home;
 }
 
-/** Launches Chromium, by default through the script that hides changes of network interfaces from it. */
+/**
+ * Launches Chromium, by default through the script that hides changes of network interfaces from it.
+ * CONSOLE_HOST_RULES gives addresses to host names that no name server knows.
+ */
 export async function launch(executablePath = join(import.meta.dirname, "chromium.sh")) {
+  const rules = process.env.CONSOLE_HOST_RULES;
+  const resolving = rules ? [`--host-resolver-rules=${rules}`, "--no-proxy-server"] : [];
   return await chromium.launch({
     executablePath,
     // Chromium's sandbox does not work as root, which CI uses. Only our own pages are loaded.
-    args: ["--no-sandbox", "--disable-dev-shm-usage"],
+    args: ["--no-sandbox", "--disable-dev-shm-usage", ...resolving],
     env: { ...process.env, HOME: trustingHome() },
   });
 }

@@ -141,7 +141,7 @@ fn stored_token_count(fleet: &TestFleet) -> Result<usize> {
     Ok(std::fs::read_dir(config(fleet).join("tokens"))?.count())
 }
 
-fn while_paused<T>(process: Pid, action: impl FnOnce() -> Result<T>) -> Result<T> {
+pub(crate) fn while_paused<T>(process: Pid, action: impl FnOnce() -> Result<T>) -> Result<T> {
     kill(process, Signal::SIGSTOP)?;
     let outcome = action();
     kill(process, Signal::SIGCONT)?;

@@ -186,7 +186,7 @@ fn reports_missing_prerequisites() -> Result<()> {
 }
 
 /// Runs one of the browser scripts as the operator.
-fn run_script(
+pub(crate) fn run_script(
     scripts: &Path,
     script: &str,
     fleet: &TestFleet,
@@ -247,7 +247,7 @@ fn first_paint_is_fast_and_small() -> Result<()> {
 }
 
 /// Returns the scripts directory after checking the prerequisites.
-fn scripts() -> Result<PathBuf> {
+pub(crate) fn scripts() -> Result<PathBuf> {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("console");
     check_prerequisites([dir.join("node_modules/playwright-core"), PathBuf::from("/usr/bin/chromium")])?;
     Ok(dir)

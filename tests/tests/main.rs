@@ -37,6 +37,7 @@ mod join;
 mod key_rotation;
 mod lifecycle;
 mod lifecycle_pairs;
+mod links;
 mod local_images;
 mod maintenance;
 mod managed_service;

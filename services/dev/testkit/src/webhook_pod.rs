@@ -33,10 +33,10 @@ server.socket = context.wrap_socket(server.socket, server_side=True, do_handshak
 server.serve_forever()
 "#;
 
-/// Copies `$1/python3`, the modules that [`SERVER`] imports, and their libraries.
+/// Copies `$1/python3`, the modules that [`SERVER`] and the tests of links import, and their libraries.
 const FILL_IMAGE: &str = r#"
 files=$("$1/python3" -IS -c '
-import base64, encodings.idna, http.server, json, os, ssl, sys
+import base64, encodings.idna, hashlib, http.server, json, os, ssl, sys
 paths = [getattr(module, name, None) for module in list(sys.modules.values()) for name in ["__file__", "__cached__"]]
 print(*{path for path in paths if path and os.path.exists(path)}, sep="\n")')
 libraries=$(ldd "$1/python3" $(echo "$files" | grep '[.]so$') | grep -o '[[:space:]]/[^ ]*' | sort -u)
