@@ -28,7 +28,7 @@ await runArea(({ page, apply, kubectl, open, sidebar, expectResponse, inNarrowWi
     kubectl("wait", object, "--timeout=55s", `--for=jsonpath={${path}}=${value}`);
   return [
     [
-      "a new user deploys an app and exposes it",
+      "a new user deploys an app and gets its link",
       async () => {
         await row(page, "Clusters", "demo").getByRole("link", { name: "demo", exact: true }).click();
         await sidebar("Workloads");
@@ -37,12 +37,14 @@ await runArea(({ page, apply, kubectl, open, sidebar, expectResponse, inNarrowWi
         await field(page, "Name").fill("web");
         await field(page, "Image").fill(IMAGE);
         await field(page, "Port").fill("8080");
-        await choose(page, "Expose", "In the cluster");
         await checkPage("deploy");
         await button(page, "Deploy").click();
         await row(page, "Services", "web.default.svc:8080").waitFor();
         await row(page, "Owner tree", "Pod").first().waitFor();
         await heading.getByText("Ready", { exact: true }).waitFor();
+        const created = row(page, "Links", "default/web:8080");
+        await created.getByText("Serving", { exact: true }).waitFor();
+        assert.match(await created.getByRole("link").getAttribute("href"), /\/\/web--demo-/);
         await checkPage("deployment");
       },
     ],

@@ -30,6 +30,12 @@ fn console_shows_and_undoes_changes() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs Chromium; run `cargo xtask test --system`"]
+fn console_creates_shares_and_opens_links() -> Result<()> {
+    run_on_demo("links.mjs", false)
+}
+
+#[test]
 #[ignore = "needs root and Chromium; run `cargo xtask test --system`"]
 fn console_debugs_pods_and_edits_yaml() -> Result<()> {
     run_on_demo("pods.mjs", true)
