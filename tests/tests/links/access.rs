@@ -33,7 +33,7 @@ spec:
       podSelector: {matchLabels: {roadstead.dev/link-source: "true"}}
 "#;
 
-/// The endpoint is one of the application's pods, so the only reason for a refusal is that the Service does not select it.
+/// The endpoint is a working pod of the application, which the Service does not select.
 pub(super) fn ignores_endpoints_written_by_hand(app: &LinkedApplication<'_>) -> Result<()> {
     let LinkedApplication { cluster, visitor, .. } = app;
     let pod_address = cluster.kubectl.ok("get pod web-1 -o jsonpath={.status.podIP}")?;
