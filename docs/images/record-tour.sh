@@ -42,7 +42,11 @@ tour() {
     run 'kubectl wait deployment/web --for=condition=Available'
     run 'kubectl get deployments'
 
-    step 'Fork the cluster.'
+    step 'Give the application a private link.'
+    run 'kubectl expose deployment web --port=8080'
+    run 'roadstead link create web --cluster shop --service default/web:8080'
+
+    step 'Fork the cluster, with its link.'
     run 'roadstead cluster fork shop --name staging'
 
     # Hold the last frame before the animation repeats.

@@ -1,5 +1,5 @@
 //! Tests how images reach local machines: `roadstead image load`, and the name servers for pulls. It also runs the
-//! commands of the tutorial and of the guide for pull requests.
+//! commands of the tutorial and of the guides for pull requests and links.
 
 use std::fs;
 use std::net::UdpSocket;
@@ -142,11 +142,15 @@ fn follow_tutorial(fleet: &TestFleet) -> Result<()> {
     let functions = "curl() { command curl --silent --retry 20 --retry-delay 1 --retry-all-errors \"$@\"; }
         revision() { roadstead history list service/web -n default | awk 'NR == 2 { print $2 }'; }\n";
     let script = blocks.concat().replace("358", "$(revision)");
-    let output = shell.run(&format!("{functions}{script}echo \"restored: $(curl http://$address)\""))?;
+    let checks = r#"echo "restored: $(curl http://$address)"
+        echo "linked: $(curl -H "Roadstead-Link-Token: $(roadstead link token web)" "$url")""#;
+    let output = shell.run(&format!("{functions}{script}{checks}"))?;
     for expected in [
         "hello:1 on 2 machines of cluster blog",
         "+    targetPort: 9090",
         "restored: Hello",
+        "linked: Hello",
+        "web: http://web--trial-",
         "before the fork\nonly in blog\nbefore the fork\nonly in trial\n",
     ] {
         ensure!(output.contains(expected), "{expected:?} is not in {output}");
@@ -198,13 +202,16 @@ fn a_developers_job_gives_each_pull_request_a_cluster() -> Result<()> {
     };
     let source = "export KUBECONFIG=$PWD/shop.kubeconfig";
     shell.run(&format!("{source}; roadstead cluster create shop --nodes 1 --connect"))?;
-    shell.run(&format!("{source}; kubectl create deployment web --image=web:1\n{create_account}"))?;
+    let application = "kubectl create deployment web --image=web:1; kubectl expose deployment web --port=80";
+    shell.run(&format!("{source}; {application}\n{create_account}"))?;
 
     let job = "export ROADSTEAD_SERVER=$(cat .roadstead/manager.url) ROADSTEAD_CA_FILE=$PWD/.roadstead/fleet-ca.pem \
                ROADSTEAD_TOKEN_FILE=$PWD/ci.token PR=123";
     let show_image = "kubectl get deployment web -o jsonpath='runs {..image}'";
     for image in ["web:2", "web:3"] {
-        shell.expect(&format!("{job} IMAGE={image}\n{deploy}{show_image}"), &format!("runs {image}"))?;
+        let output = shell.run(&format!("{job} IMAGE={image}\n{deploy}{show_image}"))?;
+        ensure!(output.contains(&format!("runs {image}")), "{output}");
+        ensure!(output.contains("http://web--pr-123-"), "{output}");
     }
     shell.expect(&format!("{source}; {show_image}"), "runs web:1")?;
     let confinement = "pods cannot connect to the outside; load balancers are internal";
@@ -214,6 +221,35 @@ fn a_developers_job_gives_each_pull_request_a_cluster() -> Result<()> {
     shell.expect("roadstead cluster list --deleted", "pr-123")?;
     shell.run(&format!("PR=123\n{purge}"))?;
     shell.expect("roadstead cluster receipt list", "pr-123")
+}
+
+#[test]
+#[ignore = "needs root; run `cargo xtask test --system`"]
+fn the_guide_gives_an_application_a_link() -> Result<()> {
+    let fleet = TestFleet::start(FleetOptions::default())?;
+    fleet.with_diagnostics(follow_link_guide(&fleet))
+}
+
+fn follow_link_guide(fleet: &TestFleet) -> Result<()> {
+    let shell = UserShell::new(fleet)?;
+    let setup = r#"export KUBECONFIG=$PWD/shop.kubeconfig
+        roadstead cluster create shop --nodes 1 --connect
+        kubectl create namespace web
+        kubectl -n web create deployment api --image=roadstead.local/demo:1
+        kubectl -n web expose deployment api --port=80 --target-port=8080
+        kubectl -n web rollout status deployment/api --timeout=3m
+        url() { roadstead link list --cluster shop -o wide | awk '$1 == "web" { print $NF }'; }
+        curl() { echo "response: $(command curl -fsS --retry 20 --retry-delay 1 --retry-all-errors "$@")"; }"#;
+    let steps = shell_blocks("guides/links.md")?.concat();
+    let steps = steps.replace("https://web--shop-k3x9ab.apps.example.net", "$(url)");
+
+    // The guide's request has a token. The last one has none, and passes the guide's NetworkPolicy.
+    let output = shell.run(&format!("{setup}\n{steps}curl $(url)"))?;
+    ensure!(output.matches("response: api-").count() == 2, "{output}");
+    for expected in ["Invited ann@example.com", "no longer shared with ann@", "http://site--shop-"] {
+        ensure!(output.contains(expected), "{expected:?} is not in {output}");
+    }
+    Ok(())
 }
 
 /// Starts a name server at `address`, for which every name has the address 127.0.0.`host`.

@@ -53,6 +53,7 @@ fn features_ask_for_real_nodes(shop: &Kubectl) -> Result<()> {
         check_notice(&output.stderr).context(command)?;
     }
 
+    shop.ok("delete service web")?;
     shop.ok("expose deployment web --port=8080 --type=LoadBalancer")?;
     create_pod_with_volume(shop)?;
     for object in ["service/web", "pod/database", "pvc/data"] {
@@ -118,6 +119,7 @@ fn sudo_makes_simulated_nodes_real_and_they_stay_real() -> Result<()> {
 fn become_real(fleet: &mut TestFleet) -> Result<()> {
     take_tour(fleet, Some(NOBODY))?;
     let shop = shop_kubectl(fleet);
+    shop.ok("delete service web")?;
     shop.ok("expose deployment web --port=8080 --type=LoadBalancer")?;
     create_pod_with_volume(&shop)?;
     shop.wait_for_output("get pod database", "VolumeNeedsRealNode", TIMEOUT)?;
@@ -228,7 +230,9 @@ fn take_tour(fleet: &TestFleet, user: Option<u32>) -> Result<String> {
 
     let output = shell(fleet, user, &commands.join("\n"))?;
     check_contains(&output, "3/3")?;
+    check_contains(&output, "\nhttp://web--shop-")?;
     check_contains(&output, "Created cluster staging")?;
+    check_contains(&output, "web: http://web--staging-")?;
     Ok(output)
 }
 
