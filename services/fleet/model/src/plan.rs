@@ -251,6 +251,11 @@ impl PlanLimits {
         self.allow_public_links == Some(true)
     }
 
+    /// Returns the number of links that an organization with `usage` can still add.
+    pub fn free_links(&self, usage: OrganizationUsage) -> usize {
+        self.max_links.map_or(usize::MAX, |limit| u64::from(limit).saturating_sub(usage.links) as usize)
+    }
+
     /// Gives each unset limit its built-in value: enough to try the service, and too little to harm the fleet.
     fn or_sign_up_limits(self) -> PlanLimits {
         PlanLimits {

@@ -226,7 +226,7 @@ impl ManagerDb {
             .await?;
             if let Some(origin) = origin {
                 insert_origin(&mut tx, operation, origin).await?;
-                super::links::copy_links(&mut tx, origin.source, cluster, origin.with_link_guests).await?;
+                super::links::copy_links(&mut tx, origin, cluster, guard.free_links()).await?;
             }
             self.check_quotas(&mut tx, guard).await?;
 

@@ -13,7 +13,7 @@ use fleet_model::link::{CreateLink, LinkTarget, cluster_part, host_label};
 
 use super::clusters::IdRow;
 use super::organization_members::lock_organization;
-use super::{CountRow, DbError, DbRow, DbTransaction, FromDbRow, ManagerDb, from_row, sql};
+use super::{CountRow, DbError, DbRow, DbTransaction, ForkOrigin, FromDbRow, ManagerDb, from_row, sql};
 
 /// Maximum number of links in one cluster. Each session lists the links that it may open, and all sessions of a cluster
 /// must fit into one message to the edges.
@@ -322,14 +322,18 @@ async fn insert_share(
     tx.run(insert.bind(link).bind(principal).bind(organization).bind(now)).await.map(drop)
 }
 
-/// Gives a new fork private copies of the links of `source`.
+/// Gives a new fork private copies of its source's links, but only of the first `max_count` by name. A fork is also a way
+/// to get lost data back, so the limit on links must not refuse it.
 pub(crate) async fn copy_links(
     tx: &mut DbTransaction,
-    source: ClusterId,
+    origin: &ForkOrigin,
     fork: &fleet_model::Cluster,
-    with_guests: bool,
+    max_count: usize,
 ) -> Result<(), DbError> {
-    let originals: Vec<LinkRow> = tx.all(select_links!("AND l.cluster_id = $1").bind(source)).await?;
+    let mut originals: Vec<LinkRow> =
+        tx.all(select_links!("AND l.cluster_id = $1").bind(origin.source)).await?;
+    originals.sort_by(|left, right| left.name.cmp(&right.name));
+    originals.truncate(max_count);
     if originals.is_empty() {
         return Ok(());
     }
@@ -341,7 +345,7 @@ pub(crate) async fn copy_links(
             target: original.target,
             host_header: original.host_header,
             public: false,
-            shared_with: if with_guests { original.shared_with } else { Vec::new() },
+            shared_with: if origin.with_link_guests { original.shared_with } else { Vec::new() },
         };
         let copy = NewLink {
             id: LinkId::generate(),

@@ -41,6 +41,13 @@ pub(crate) type MachineTypeCache = Arc<RwLock<Vec<MachineType>>>;
 #[derive(Default)]
 pub(crate) struct QuotaGuard(Option<(OrgId, PlanLimits, OrganizationUsage)>);
 
+impl QuotaGuard {
+    /// Returns the number of links that the change may add.
+    pub(crate) fn free_links(&self) -> usize {
+        self.0.as_ref().map_or(usize::MAX, |(_, limits, usage)| limits.free_links(*usage))
+    }
+}
+
 /// A document and its stored text.
 struct ContentRow<T>(T, String);
 

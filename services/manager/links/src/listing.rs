@@ -2,7 +2,8 @@
 
 use std::collections::HashMap;
 
-use base_ids::ClusterId;
+use base_ids::{ClusterId, OrgId};
+use fleet_model::backup::{RestorePreview, RestoreWarning};
 use fleet_model::link::{HostedLink, LinkSummary, OrganizationLink, PreviewLink};
 use fleet_model::{Cluster, Organization, Role};
 use futures::future::BoxFuture;
@@ -14,6 +15,9 @@ use manager_identity::auth::Caller;
 use crate::policy::{self, PublicLinkRules};
 use crate::rights::LinkRights;
 use crate::{NOT_FOUND, links};
+
+/// As many as [`RestoreWarning::objects`] may have.
+const MAX_NAMED_LINKS: usize = 20;
 
 /// Sets [`Cluster::links`] in some of an organization's clusters.
 pub fn add_links<'a>(
@@ -94,11 +98,41 @@ async fn openable(
     Ok(openable)
 }
 
-/// Returns the links that a fork of `source` would get.
-pub async fn preview_fork(state: &CoreState, source: ClusterId) -> Result<Vec<PreviewLink>, DbError> {
+/// Adds the links that a fork of `source` would get to its preview, and a warning about those that exceed the plan.
+pub async fn add_to_fork_preview(
+    state: &CoreState,
+    organization: OrgId,
+    source: ClusterId,
+    preview: &mut RestorePreview,
+) -> Result<(), DbError> {
+    let mut links = state.db.cluster_links(source).await?;
+    if links.is_empty() {
+        return Ok(());
+    }
+
+    let limits = state.db.plan_limits(&state.db.subscription(organization).await?).await?;
+    let free = limits.free_links(state.db.organization_usage(organization).await?);
+    let omitted = links.split_off(free.min(links.len()));
+    if !omitted.is_empty() {
+        preview.warnings.push(RestoreWarning {
+            category: "addresses".to_owned(),
+            reason: "LinksOverLimit".to_owned(),
+            message:
+                "The fork does not get these links, because they would exceed the plan's limit max_links."
+                    .to_owned(),
+            count: omitted.len() as u64,
+            objects: omitted
+                .iter()
+                .take(MAX_NAMED_LINKS)
+                .map(|link| format!("links {}", link.name))
+                .collect(),
+        });
+    }
+
     let to_preview =
         |row: LinkRow| PreviewLink { name: row.name, target: row.target, guests: row.shared_with };
-    Ok(state.db.cluster_links(source).await?.into_iter().map(to_preview).collect())
+    preview.links = links.into_iter().map(to_preview).collect();
+    Ok(())
 }
 
 /// Returns the address to which a guest goes after accepting their invitation, if a link is shared with them.

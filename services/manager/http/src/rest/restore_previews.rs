@@ -157,7 +157,8 @@ pub(super) async fn fork(
     };
     let query = ForkQuery { point, may_raise_quota: ctx.caller.is_operator(), choices, nodes: params.nodes };
     let (mut preview, _) = Box::pin(super::forks::plan(&state, &ctx, query)).await?;
-    preview.links = manager_links::listing::preview_fork(&state, ctx.cluster.id).await?;
+    manager_links::listing::add_to_fork_preview(&state, ctx.organization.id, ctx.cluster.id, &mut preview)
+        .await?;
     volume_copies::add_costs(&state, ctx.organization.id, &mut preview).await?;
     Ok(Json(preview))
 }

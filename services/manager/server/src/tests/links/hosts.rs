@@ -15,6 +15,7 @@ use serde_json::{Value, json};
 
 use super::{ANN, GUS, LINKS, RED, SHOP, Shop, enable_links, link, names, target};
 use crate::tests::Harness;
+use crate::tests::billing::subscribe;
 use crate::tests::isolation::FakeFleet;
 use crate::tests::recovery::Site;
 
@@ -94,6 +95,23 @@ async fn a_fork_gets_private_links_of_its_own(site: &mut Site) {
         shop.send(&gus, "POST", &format!("{path}/tokens"), Value::Null).await.expect_status(token_status);
     }
     assert_eq!(shop.as_admin("GET", SHOP, Value::Null).await["links"][0]["url"], sources_url);
+
+    // The plan has room for one more link, and then for none. Each fork gets what its preview has shown.
+    shop.create("api", json!({})).await;
+    subscribe(harness, json!({"max_links": 5})).await;
+    for (name, expected, omitted) in
+        [("partial", vec!["api"], json!(["links web"])), ("bare", vec![], json!(["links api", "links web"]))]
+    {
+        let preview = shop.as_admin("GET", &format!("{SHOP}/fork-preview"), Value::Null).await;
+        assert_eq!(names(&preview["links"]), expected, "{name}");
+        let warnings = preview["warnings"].as_array().unwrap();
+        let warning = warnings.iter().find(|warning| warning["reason"] == "LinksOverLimit").unwrap();
+        assert_eq!(warning["objects"], omitted, "{name}");
+
+        let fork =
+            shop.as_admin("POST", &format!("{RED}/forks"), json!({"source": "shop", "name": name})).await;
+        assert_eq!(names(&fork["cluster"]["links"]), expected, "{name}");
+    }
 }
 
 #[test]
