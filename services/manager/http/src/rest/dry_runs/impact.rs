@@ -97,6 +97,13 @@ impl ImpactBuilder {
         self.cluster_resources(self.now, pools, retention, inspection);
     }
 
+    /// Describes the links of a cluster that is deleted.
+    pub(super) fn link_loss(&mut self, links: u32) {
+        if links > 0 {
+            self.warn(format!("{} will stop working.", count(links, "link")));
+        }
+    }
+
     /// Describes a deletion by the time to live at `due`, which is not in the past.
     pub(super) fn expiry(
         &mut self,

@@ -115,6 +115,12 @@ impl Examination<'_> {
         let inspection = self.ask(&DisruptionQuery::DeleteCluster).await;
         let pools = self.pools().await?;
         self.impact.cluster_deletion(cluster, &pools, retention, &inspection);
+        self.lose_links().await
+    }
+
+    async fn lose_links(&mut self) -> ApiResult<()> {
+        let links = self.state.db.cluster_links(self.ctx.cluster.id).await?;
+        self.impact.link_loss(links.len() as u32);
         Ok(())
     }
 
@@ -147,6 +153,7 @@ impl Examination<'_> {
                 let inspection = self.ask(&DisruptionQuery::DeleteCluster).await;
                 let pools = self.pools().await?;
                 self.impact.expiry(after, due, &pools, retention, &inspection);
+                self.lose_links().await?;
             }
             _ => self.impact.harmless_expiry_change(before, after),
         }

@@ -36,6 +36,15 @@ async fn a_host_name_stays_with_its_cluster_forever(harness: &Harness) {
     let later = shop.as_admin("POST", &format!("{cluster}/links"), link("api", json!({}))).await;
     assert_eq!(later["url"], format!("https://api--{part}.apps.example.net"));
 
+    let expiry = json!({"change": "update_settings", "patch": {"time_to_live_seconds": 3600}});
+    for change in [json!({"change": "delete_cluster"}), expiry] {
+        let impact = shop.as_admin("POST", &format!("{cluster}/dry-runs"), change).await;
+        assert!(
+            impact["messages"].as_array().unwrap().contains(&json!("2 links will stop working.")),
+            "{impact}"
+        );
+    }
+
     shop.as_admin("DELETE", &cluster, Value::Null).await;
     assert_eq!(cluster_routes(state, shop.cluster).await.unwrap(), None);
     assert!(state.db.undelete_cluster(shop.cluster, &"back".parse().unwrap(), harness.now()).await.unwrap());
