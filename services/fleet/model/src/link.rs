@@ -90,8 +90,10 @@ pub struct OrganizationLink {
     /// The cluster's name.
     pub cluster: String,
     pub url: String,
-    /// True if anyone can open the link now.
+    /// True if the link needs no sign-in.
     pub public: bool,
+    /// True if the operator has turned the link off, or has suspended its organization.
+    pub disabled: bool,
 }
 
 /// A link as the operator sees it.

@@ -90,6 +90,7 @@ async fn openable(
         let to_link = |row: LinkRow| OrganizationLink {
             url: origin.url(&row.label),
             public: row.is_public && allows_public,
+            disabled: row.disabled_reason.is_some() || cluster.suspended,
             cluster: row.cluster.to_string(),
             name: row.name,
         };

@@ -38,7 +38,12 @@ const ORGANIZATION_LINK_COLUMNS: TableColumns<OrganizationLink> = TableColumns {
     names: &["NAME", "CLUSTER", "ACCESS", "URL"],
     optional: &["ACCESS"],
     row: |link| {
-        vec![link.name.to_string(), link.cluster.clone(), format_access(link.public, false), link.url.clone()]
+        vec![
+            link.name.to_string(),
+            link.cluster.clone(),
+            format_access(link.public, link.disabled),
+            link.url.clone(),
+        ]
     },
 };
 
@@ -305,6 +310,20 @@ mod tests {
             let link = link(&changes);
             assert_eq!((LINK_COLUMNS.row)(&link)[2], column, "{changes}");
             assert!(describe_access(&link).ends_with(sentence_end), "{}", describe_access(&link));
+        }
+    }
+
+    #[test]
+    fn the_list_of_an_organization_marks_a_disabled_link() {
+        for (disabled, expected) in [(false, "public"), (true, "disabled")] {
+            let link = OrganizationLink {
+                name: "web".parse().unwrap(),
+                cluster: "shop".to_owned(),
+                url: String::new(),
+                public: true,
+                disabled,
+            };
+            assert_eq!((ORGANIZATION_LINK_COLUMNS.row)(&link)[2], expected);
         }
     }
 

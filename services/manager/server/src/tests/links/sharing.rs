@@ -60,7 +60,10 @@ async fn a_guest_gets_the_link_and_nothing_else(site: &mut Site) {
         Bearer(shop.send(&Anonymous, "POST", "/api/v1/invitations/accept", accept).await.text("secret"));
 
     let own = shop.send(&gus, "GET", &format!("{RED}/links"), Value::Null).await.body;
-    assert_eq!(own["items"], json!([{"name": "web", "cluster": "shop", "url": url, "public": false}]));
+    assert_eq!(
+        own["items"],
+        json!([{"name": "web", "cluster": "shop", "url": url, "public": false, "disabled": false}])
+    );
     assert_eq!(shop.opened_by(&shop.token(&gus).await.text("token")).await, ["web"]);
     assert!(
         names(&shop.send(&gus, "GET", &format!("{RED}/clusters"), Value::Null).await.body["items"])

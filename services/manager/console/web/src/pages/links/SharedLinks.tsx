@@ -5,7 +5,7 @@ import * as calls from "../../api/calls";
 import type { OrganizationLink } from "../../api/types";
 import { byName, useLive } from "../../live";
 import { useRights } from "../../rights";
-import { Card, Empty, Table } from "../../ui/basics";
+import { Badge, Card, Empty, Table } from "../../ui/basics";
 import { Loaded } from "../../ui/layout";
 
 function useSharedLinks() {
@@ -22,13 +22,14 @@ function useSharedLinks() {
 function SharedTable({ links }: { links: readonly OrganizationLink[] }) {
   return (
     <Table label="Shared links" head={["Name", "Address"]}>
-      {links.map(({ name, url }) => (
+      {links.map(({ name, url, disabled }) => (
         <tr key={url}>
           <th scope="row">{name}</th>
           <td className="wrap">
             <a href={url} target="_blank" rel="noopener noreferrer">
               {url}
-            </a>
+            </a>{" "}
+            {disabled && <Badge tone="bad">Turned off</Badge>}
           </td>
         </tr>
       ))}
