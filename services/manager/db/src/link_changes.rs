@@ -39,9 +39,12 @@ fn watched_tables() -> [(&'static str, String); 9] {
     let with_sessions = |condition: &str| {
         format!("SELECT DISTINCT organization_id, cluster_id FROM link_sessions WHERE {condition}")
     };
+    // A member's API token depends on the account too, such as on its second factor.
     let of_user = |user: &str| {
         with_sessions(&format!(
-            "credential IN (SELECT 'session:' || id FROM sessions WHERE user_id = {user})"
+            "credential IN (SELECT 'session:' || id FROM sessions WHERE user_id = {user}
+                 UNION SELECT 'token:' || t.id FROM members m JOIN api_tokens t ON t.organization_id = m.organization_id
+                     WHERE m.user_id = {user} AND t.created_by = m.user_id)"
         ))
     };
     let kinds = [

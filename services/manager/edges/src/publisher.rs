@@ -238,8 +238,8 @@ impl Publisher {
                 .filter(|(_, owner)| **owner == organization)
                 .map(|(id, _)| *id)
                 .collect(),
-            // A revocation for the whole fleet is one of staff, and ends only sessions.
-            (None, None) if request.is_some() => self.state.table.clusters_with_sessions(),
+            // A revocation for the whole fleet ends the sessions of staff, or the public links of a plan.
+            (None, None) if request.is_some() => self.state.table.accessible_clusters(),
             (None, None) => self.organizations.keys().copied().collect(),
         };
 

@@ -127,9 +127,13 @@ impl LinkTable {
         self.0.read().clusters.contains_key(&id)
     }
 
-    pub(crate) fn clusters_with_sessions(&self) -> Vec<ClusterId> {
+    /// Returns the clusters that anyone can visit: those with a session or a public link.
+    pub(crate) fn accessible_clusters(&self) -> Vec<ClusterId> {
+        let is_accessible = |entry: &ClusterLinkRoutes| {
+            !entry.sessions.is_empty() || entry.links.iter().any(|link| link.public)
+        };
         let table = self.0.read();
-        table.clusters.iter().filter(|(_, entry)| !entry.sessions.is_empty()).map(|(id, _)| *id).collect()
+        table.clusters.iter().filter(|(_, entry)| is_accessible(entry)).map(|(id, _)| *id).collect()
     }
 
     /// Returns all clusters, each with true if it has node trust.

@@ -3,16 +3,16 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use axum::Json;
 use axum::body::Body;
 use axum::extract::{Path, Query, Request, State};
 use axum::http::{Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
+use axum::{Extension, Json};
 use base_ids::{OrgId, Slug};
 use fleet_model::billing::{
     BillingStatement, ClusterAvailability, CostEstimate, CreateEstimate, OrganizationPrices, PriceList,
 };
-use fleet_model::plan::{BillingPlan, OrganizationQuota, Subscription, UpdateBillingPlan};
+use fleet_model::plan::{BillingPlan, OrganizationQuota, SIGN_UP_PLAN, Subscription, UpdateBillingPlan};
 use fleet_model::{Page, merge_patch};
 use futures::TryStreamExt;
 use manager_billing::statement::{self, BillingPeriod};
@@ -28,6 +28,7 @@ use serde_json::Value;
 use super::ApiResult;
 use super::access::{ClusterContext, OrganizationContext};
 use super::body::{JsonBody, JsonBodyOrDefault, check_description};
+use super::confirmation::NothingRevoked;
 use super::extract::{NewId, PageQuery, page};
 
 /// Proxies limit the size of a response's headers, often to 4 KiB.
@@ -127,8 +128,15 @@ pub(super) async fn update_plan(
     Path(name): Path<String>,
     uri: Uri,
     JsonBody(patch): JsonBody<Value>,
-) -> ApiResult<Json<BillingPlan>> {
-    plans::update(&state, &plan_name(&name)?, &patch, is_confirmed(&uri)?).await.map(Json)
+) -> ApiResult<(Option<Extension<NothingRevoked>>, Json<BillingPlan>)> {
+    let plan = plans::update(&state, &plan_name(&name)?, &patch, is_confirmed(&uri)?).await?;
+
+    // The patch decides, and not the earlier plan, so that a repeated request waits too.
+    let sets_public_links = patch
+        .get("limits")
+        .is_some_and(|limits| limits.is_null() || limits.get("allow_public_links").is_some());
+    let is_harmless = !sets_public_links || plan.limits.allows_public_links();
+    Ok((is_harmless.then_some(Extension(NothingRevoked)), Json(plan)))
 }
 
 #[utoipa::path(delete, path = "/api/v1/fleet/plans/{name}", operation_id = "delete_plan", params(("name" = String, Path)),
@@ -137,9 +145,11 @@ pub(super) async fn update_plan(
 pub(super) async fn delete_plan(
     state: State<Arc<BillingState>>,
     Path(name): Path<String>,
-) -> ApiResult<StatusCode> {
+) -> ApiResult<(Option<Extension<NothingRevoked>>, StatusCode)> {
     plans::delete(&state, &plan_name(&name)?).await?;
-    Ok(StatusCode::NO_CONTENT)
+
+    // The built-in limits of `sign-up` forbid public links. No other plan can be deleted while it is in use.
+    Ok(((name != SIGN_UP_PLAN).then_some(Extension(NothingRevoked)), StatusCode::NO_CONTENT))
 }
 
 /// Selects a version of the prices.

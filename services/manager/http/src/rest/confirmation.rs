@@ -31,6 +31,10 @@ use super::ApiResult;
 use super::access::{ClusterContext, OrganizationContext};
 use super::routes::RouteSpec;
 
+/// An extension of a response whose request has taken no access away, although its route can.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct NothingRevoked;
+
 /// Waits for the cluster or the organization in the path, or else for the whole fleet. A handler can choose another
 /// [`ConfirmationScope`] with an extension of its response.
 pub(super) async fn wait(
@@ -41,7 +45,7 @@ pub(super) async fn wait(
     let is_operator = request.extensions().get::<Caller>().is_some_and(Caller::is_operator);
     let path_scope = scope_of_path(&request);
     let response = next.run(request).await;
-    if !response.status().is_success() {
+    if !response.status().is_success() || response.extensions().get::<NothingRevoked>().is_some() {
         return Ok(response);
     }
 

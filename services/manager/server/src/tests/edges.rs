@@ -21,15 +21,19 @@ use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use tonic::Code;
 
+use super::accounts::enable_totp;
+use super::billing::subscribe;
 use super::cloud::{CloudFleet, WAIT};
 use super::fake_edge::{EdgeTable, FakeEdge};
 use super::recovery::Site;
-use super::{Harness, TestCredentials, TestResponse};
+use super::{Harness, PASSWORD, TestCredentials, TestResponse};
 
 scenarios!(with_site:
     a_revocation_has_reached_the_edge_when_it_returns,
     changes_that_nobody_waits_for_reach_the_edge,
     an_edge_that_is_down_is_named_until_it_returns,
+    a_plan_waits_for_the_edges_only_if_it_forbids_public_links,
+    a_link_token_ends_with_the_second_factor_behind_its_api_token,
     node_trust_follows_the_cell,
     assignments_follow_the_links_and_the_edges,
     a_report_is_stored_and_checked,
@@ -196,6 +200,54 @@ async fn changes_that_nobody_waits_for_reach_the_edge(site: &mut Site) {
 
     assert!(harness.send(&operator, "DELETE", SHOP, None).await.status.is_success());
     edge.wait_until("the deletion has arrived", |table| table.clusters.is_empty()).await;
+    fixture.fleet.harness.stop().await;
+}
+
+async fn a_plan_waits_for_the_edges_only_if_it_forbids_public_links(site: &mut Site) {
+    let fixture = Box::pin(LinkFixture::start(site.database())).await;
+    let harness = &fixture.fleet.harness;
+    let operator = subscribe(harness, json!({"allow_public_links": true})).await;
+    let set_limits = async |limits: Value| {
+        let patch = Some(json!({"limits": limits}));
+        harness.send(&operator, "PATCH", "/api/v1/fleet/plans/small?confirm=true", patch).await
+    };
+
+    // The cluster has no session.
+    fixture.send("PATCH", LINK, Some(json!({"public": true}))).await.expect_status(200);
+    assert!(fixture.entry().links[0].public);
+    set_limits(json!({"allow_public_links": false})).await.expect_status(200);
+    assert!(!fixture.entry().links[0].public);
+
+    let mut second = FakeEdge::start(harness, "two").await;
+    second.stop().await;
+    for (limits, status) in [
+        (json!({"members": 50}), 200),
+        (json!({"allow_public_links": true}), 200),
+        (json!({"allow_public_links": null}), 202),
+        (Value::Null, 202),
+    ] {
+        assert_eq!(set_limits(limits.clone()).await.status, status, "{limits}");
+    }
+
+    let sign_up = "/api/v1/fleet/plans/sign-up";
+    let allow = Some(json!({"limits": {"allow_public_links": true}}));
+    harness.send(&operator, "PATCH", sign_up, allow).await.expect_status(200);
+    harness.send(&operator, "DELETE", sign_up, None).await.expect_status(202);
+    fixture.fleet.harness.stop().await;
+}
+
+async fn a_link_token_ends_with_the_second_factor_behind_its_api_token(site: &mut Site) {
+    let fixture = Box::pin(LinkFixture::start(site.database())).await;
+    let harness = &fixture.fleet.harness;
+    enable_totp(harness, &fixture.admin, PASSWORD).await;
+    let policy = json!({"required_sign_in": "second_factor"});
+    fixture.send("PATCH", &format!("{RED}/security-policy"), Some(policy)).await.expect_status(200);
+    let request = json!({"description": "", "role": "admin", "organization": "red"});
+    let created = fixture.send("POST", "/api/v1/tokens", Some(request)).await.expect_status(201);
+    fixture.create_token(&TestCredentials::Bearer(created.text("secret"))).await;
+
+    harness.manager.state.db.run(sql("DELETE FROM documents WHERE kind = 'second factor'")).await.unwrap();
+    fixture.edge.wait_for_entry(fixture.cluster, "the token has lost its access", has_no_access).await;
     fixture.fleet.harness.stop().await;
 }
 
