@@ -196,7 +196,7 @@ impl ManagerClient {
         request: &RevokeNode,
     ) -> Result<()> {
         let path = format!("{}/nodes/{}/revoke", cluster_path(org, cluster), encode_segment(node));
-        self.request(reqwest::Method::POST, &path, Some(request)).await.map(drop)
+        self.confirmed_body(&path, self.request(reqwest::Method::POST, &path, Some(request))).await.map(drop)
     }
 
     /// Restores the cluster's default roles and bindings.

@@ -182,11 +182,19 @@ async fn update_plan_prices(client: &ManagerClient, name: &Slug, patch: Value) -
     // Without the copy, a plan's first price would make everything else free.
     let mut prices = json!({});
     if client.plan(name).await?.prices.is_none() {
-        prices = client.current_prices().await?;
-        prices["start_date"] = Value::Null;
+        prices = to_own_prices(client.current_prices().await?);
     }
     overlay(&mut prices, patch);
     Ok(json!(client.set_plan(name, json!({"prices": prices})).await?.prices))
+}
+
+/// Returns the patch that gives a plan the `defaults` as its own prices, from now on. It leaves out the unset prices,
+/// because during an upgrade it may reach a manager that does not know all of them.
+fn to_own_prices(mut defaults: Value) -> Value {
+    if let Some(prices) = defaults.as_object_mut() {
+        prices.retain(|name, price| name != "start_date" && !price.is_null());
+    }
+    defaults
 }
 
 fn print_gap(message: &str) {
@@ -354,6 +362,13 @@ mod tests {
     use base_ids::ClusterId;
 
     use super::*;
+
+    #[test]
+    fn a_plan_copies_only_the_prices_that_are_set() {
+        let defaults =
+            json!({"currency": "EUR", "start_date": "2026-01-01", "machine_hour": 2, "link_hour": null});
+        assert_eq!(to_own_prices(defaults), json!({"currency": "EUR", "machine_hour": 2}));
+    }
 
     #[test]
     fn an_amount_has_the_decimals_of_its_currency() {
