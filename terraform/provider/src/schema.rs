@@ -48,6 +48,9 @@ pub struct Attribute {
     pub is_ignored_if_unset: bool,
     /// The manager replaces this field instead of merging it, and takes no null. A patch has its whole value.
     pub is_sent_whole: bool,
+    /// A manager of the previous release refuses this field, so its default is sent only to replace another value. It
+    /// applies to an object that always exists.
+    pub is_recent: bool,
 }
 
 pub type ValueValidator = fn(&TerraformValue) -> Result<(), String>;
@@ -112,6 +115,7 @@ impl Attribute {
             is_kept_on_destroy: false,
             is_ignored_if_unset: false,
             is_sent_whole: false,
+            is_recent: false,
         }
     }
     pub fn bool(name: &'static str, description: &'static str) -> Attribute {
@@ -196,6 +200,10 @@ impl Attribute {
     }
     pub fn sent_whole(mut self) -> Attribute {
         self.is_sent_whole = true;
+        self
+    }
+    pub fn recent(mut self) -> Attribute {
+        self.is_recent = true;
         self
     }
     pub fn unreadable(mut self) -> Attribute {

@@ -129,6 +129,36 @@ impl RestResource {
         patch
     }
 
+    /// Removes each recent field that `patch` sets to its default, unless the `current` object has another value.
+    fn omit_recent_defaults(&self, patch: &mut Value, current: &Value) {
+        let Some(changes) = patch.as_object_mut() else { return };
+        for field in self.fields().filter(|field| field.is_recent) {
+            let default =
+                if let AttributeSource::Default(value) = &field.source { to_json(value) } else { None };
+            let is_default = |value: &Value| value.is_null() || Some(value) == default.as_ref();
+            if changes.get(field.name).is_some_and(is_default) && is_default(&current[field.name]) {
+                changes.remove(field.name);
+            }
+        }
+    }
+
+    /// Patches `object`, and returns the response. `query` is empty, or begins with a question mark.
+    async fn send_patch(
+        &self,
+        ctx: &RequestContext,
+        object: &AttributeMap,
+        query: &str,
+        mut patch: Value,
+    ) -> Result<Value, ClientError> {
+        let path = fill(self.path, object);
+        let has_recent_field = self.fields().any(|field| field.is_recent && patch.get(field.name).is_some());
+        if has_recent_field {
+            let current = ctx.client().get::<Value>(&path).await?;
+            self.omit_recent_defaults(&mut patch, &current);
+        }
+        ctx.client().patch(&format!("{path}{query}"), &patch).await
+    }
+
     /// Returns the attributes of `state` that stay when an object that always exists is destroyed.
     pub(super) fn kept_on_destroy(&self, state: &AttributeMap) -> AttributeMap {
         let kept = (self.attributes)().into_iter().filter(|field| field.is_kept_on_destroy);
@@ -272,23 +302,21 @@ impl Resource for RestResource {
     ) -> Result<AttributeMap, ApplyError> {
         let planned = self.identified(ctx, planned)?;
         let patch = self.patch(state, &planned);
-        let path = fill(self.path, &planned) + confirmation(&planned);
-        let response = ctx.client().patch::<Value>(&path, &patch).await;
+        let response = self.send_patch(ctx, &planned, confirmation(&planned), patch).await;
         let response =
             response.map_err(|error| client_diagnostic(&self.action("update", &planned), &error))?;
         Ok(self.applied(planned, &response))
     }
 
     async fn delete(&self, ctx: &RequestContext, state: &AttributeMap) -> Result<(), Diagnostic> {
-        let path = fill(self.path, state);
         let result = if self.collection().is_some() {
-            ctx.client().delete(&path).await
+            ctx.client().delete(&fill(self.path, state)).await
         } else {
             let mut reset = merge_patch::between(&self.body(state), &self.body(&self.kept_on_destroy(state)));
             for (field, _, _) in self.secrets() {
                 reset[field.name] = Value::Null;
             }
-            ctx.client().patch::<Value>(&path, &reset).await.map(drop)
+            self.send_patch(ctx, state, "", reset).await.map(drop)
         };
         found(result).map(drop).map_err(|error| client_diagnostic(&self.action("delete", state), &error))
     }
@@ -499,6 +527,25 @@ mod tests {
             json!({"application_credential_id": "new", "application_credential_secret": "s"})
         );
         assert_eq!(patch("new"), json!({}));
+    }
+
+    #[test]
+    fn a_recent_field_is_sent_only_if_it_changes_something() {
+        let of_previous_release = json!({"require_grant_approval": false});
+        for (desired, current, is_sent) in [
+            (json!(false), of_previous_release.clone(), false),
+            (Value::Null, of_previous_release.clone(), false),
+            (json!(false), json!({"forbid_public_links": false}), false),
+            (json!(true), of_previous_release, true),
+            (json!(false), json!({"forbid_public_links": true}), true),
+            (Value::Null, json!({"forbid_public_links": true}), true),
+        ] {
+            let whole = json!({"require_grant_approval": false, "forbid_public_links": desired});
+            let mut patch = whole.clone();
+            crate::resources::sso::SECURITY_POLICY.omit_recent_defaults(&mut patch, &current);
+            let expected = if is_sent { whole } else { json!({"require_grant_approval": false}) };
+            assert_eq!(patch, expected, "{desired} {current}");
+        }
     }
 
     #[test]

@@ -89,7 +89,8 @@ fn policy_attributes() -> Vec<Attribute> {
             "forbid_public_links",
             "Whether every link needs a sign-in, including those that were made public earlier.",
         )
-        .default(false),
+        .default(false)
+        .recent(),
     ]
 }
 
