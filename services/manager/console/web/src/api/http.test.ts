@@ -44,6 +44,20 @@ test.each([
   expect(messages).toEqual(expected);
 });
 
+test("a change is conditional on the read with which it shares a version", async () => {
+  const conditions: (string | null)[] = [];
+  vi.stubGlobal("fetch", (_: string, { method, headers }: RequestInit) => {
+    conditions.push(new Headers(headers).get("if-match"));
+    return Promise.resolve(new Response("{}", { status: method === "GET" ? 200 : 412, headers: { etag: '"1"' } }));
+  });
+  const version = {};
+  await request("/links/web", { version });
+  const change = request("/links/web", { method: "PATCH", body: {}, version });
+  await expect(change).rejects.toMatchObject({ status: 412, title: "Not saved" });
+  vi.unstubAllGlobals();
+  expect(conditions).toEqual([null, '"1"']);
+});
+
 test("a problem keeps its type and the ID of its request", () => {
   const error = describeError(409, JSON.stringify({ type: "tag:roadstead.dev,2027:name-taken", request_id: "42" }));
   expect([error.type, error.requestId]).toEqual(["name-taken", "42"]);

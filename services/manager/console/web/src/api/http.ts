@@ -56,7 +56,12 @@ type Options = {
   signal?: AbortSignal;
   /** Set this to retry a request safely. By default, each POST gets a new key. */
   idempotencyKey?: string;
+  /** Shared by a read and a later change, which then fails with 412 if the resource has changed in between. */
+  version?: ResourceVersion;
 };
+
+/** The ETag of a resource when it was last read. */
+export type ResourceVersion = { tag?: string | null };
 
 /** Maximum attempts for a request that gets no response. A POST reuses its idempotency key, so it runs only once. */
 const ATTEMPTS = 3;
@@ -69,11 +74,16 @@ export async function request<T>(path: string, options: Options = {}): Promise<T
     headers.set("content-type", method === "PATCH" ? "application/merge-patch+json" : "application/json");
   }
   if (method === "POST") headers.set("idempotency-key", options.idempotencyKey ?? crypto.randomUUID());
+  if (method !== "GET" && options.version?.tag) headers.set("if-match", options.version.tag);
   const init: RequestInit = { method, headers, credentials: "same-origin", cache: "no-store" };
   if (options.body !== undefined) init.body = JSON.stringify(options.body);
   if (options.signal) init.signal = options.signal;
   const response = await send(`/api/v1${path}`, init);
+  if (response.status === 412 && options.version) {
+    throw new ApiError(412, "Not saved", "Someone has changed this at the same time. Try again.");
+  }
   if (!response.ok) throw await failure(response);
+  if (method === "GET" && options.version) options.version.tag = response.headers.get("etag");
   const text = await response.text();
   const body: unknown = text === "" ? undefined : JSON.parse(text);
   const unconfirmed = response.status === 202 && (body as Partial<UnconfirmedResponse> | undefined)?.unconfirmed;

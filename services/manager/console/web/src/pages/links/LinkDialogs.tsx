@@ -1,7 +1,8 @@
 /** The dialogs that create, change and delete links. */
 
 import { useQuery } from "@tanstack/react-query";
-import { ApiError, request } from "../../api/http";
+import { useState } from "react";
+import { ApiError, request, type ResourceVersion } from "../../api/http";
 import type { CreateLinkToken, Link, LinkInvitation, LinkTarget, LinkToken, UpdateLink } from "../../api/types";
 import { Button } from "../../ui/basics";
 import type { Option } from "../../ui/controls";
@@ -21,8 +22,8 @@ type Draft = { target: string; name?: string; host_header?: string | null };
 /** `path` is the link's REST path. */
 type DialogProps = { link: Link; path: string; onClose: () => void };
 
-export async function changeLink(path: string, body: UpdateLink): Promise<Link> {
-  const changed = await request<Link>(path, { method: "PATCH", body });
+export async function changeLink(path: string, body: UpdateLink, version?: ResourceVersion): Promise<Link> {
+  const changed = await request<Link>(path, { method: "PATCH", body, ...(version && { version }) });
   await refreshResources();
   return changed;
 }
@@ -130,9 +131,11 @@ export function ShareLink({
   onInvited,
   onClose,
 }: DialogProps & { onInvited: (invitations: readonly LinkInvitation[]) => void }) {
+  // The list is saved only while the link is as `reload` has just found it.
+  const [version] = useState<ResourceVersion>({});
   const save = async (patch: Json, { shared_with }: Pick<Link, "shared_with">) => {
     if (!("shared_with" in patch)) return;
-    const changed = await changeLink(path, { shared_with });
+    const changed = await changeLink(path, { shared_with }, version);
     onInvited(changed.invitations ?? []);
   };
   return (
@@ -141,7 +144,7 @@ export function ShareLink({
       subject={destinationOf(link)}
       fields={[sharesField]}
       object={{ shared_with: link.shared_with }}
-      reload={() => request(path)}
+      reload={() => request(path, { version })}
       onSave={save}
       onClose={onClose}
     >
