@@ -12,7 +12,7 @@ use base_ids::{OrgId, Slug};
 use fleet_model::billing::{
     BillingStatement, ClusterAvailability, CostEstimate, CreateEstimate, OrganizationPrices, PriceList,
 };
-use fleet_model::plan::{BillingPlan, OrganizationQuota, SIGN_UP_PLAN, Subscription, UpdateBillingPlan};
+use fleet_model::plan::{BillingPlan, OrganizationQuota, Subscription, UpdateBillingPlan};
 use fleet_model::{Page, merge_patch};
 use futures::TryStreamExt;
 use manager_billing::statement::{self, BillingPeriod};
@@ -145,11 +145,9 @@ pub(super) async fn update_plan(
 pub(super) async fn delete_plan(
     state: State<Arc<BillingState>>,
     Path(name): Path<String>,
-) -> ApiResult<(Option<Extension<NothingRevoked>>, StatusCode)> {
+) -> ApiResult<StatusCode> {
     plans::delete(&state, &plan_name(&name)?).await?;
-
-    // The built-in limits of `sign-up` forbid public links. No other plan can be deleted while it is in use.
-    Ok(((name != SIGN_UP_PLAN).then_some(Extension(NothingRevoked)), StatusCode::NO_CONTENT))
+    Ok(StatusCode::NO_CONTENT)
 }
 
 /// Selects a version of the prices.

@@ -341,7 +341,7 @@ pub(super) fn operations() -> Vec<OperationSpec> {
         operation!(Operator, super::billing::create_plan),
         operation!(Operator, super::billing::get_plan).for_support(),
         operation!(Operator, super::billing::update_plan).revoking_links(),
-        operation!(Operator, super::billing::delete_plan).revoking_links(),
+        operation!(Operator, super::billing::delete_plan),
         operation!(SignedIn, super::billing::get_prices),
         operation!(Operator, super::billing::update_prices),
         operation!(Operator, super::billing::export_charges).for_support(),

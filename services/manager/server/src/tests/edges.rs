@@ -228,11 +228,6 @@ async fn a_plan_waits_for_the_edges_only_if_it_forbids_public_links(site: &mut S
     ] {
         assert_eq!(set_limits(limits.clone()).await.status, status, "{limits}");
     }
-
-    let sign_up = "/api/v1/fleet/plans/sign-up";
-    let allow = Some(json!({"limits": {"allow_public_links": true}}));
-    harness.send(&operator, "PATCH", sign_up, allow).await.expect_status(200);
-    harness.send(&operator, "DELETE", sign_up, None).await.expect_status(202);
     fixture.fleet.harness.stop().await;
 }
 
