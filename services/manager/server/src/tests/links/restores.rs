@@ -9,7 +9,7 @@ use manager_recovery::disaster_recovery::restore::{RecoverOptions, recover_fleet
 use manager_recovery::journal;
 use serde_json::{Value, json};
 
-use super::{BOB, GUS, LINKS, RED, Shop, WEB, link, names};
+use super::{ANN, BOB, GUS, LINKS, RED, Shop, WEB, link, names};
 use crate::tests::recovery::{Site, restore};
 use crate::tests::{Harness, TestCredentials};
 
@@ -33,7 +33,10 @@ struct LinkHistory {
 
 impl LinkHistory {
     async fn make(harness: &Harness) -> LinkHistory {
-        let shop = Shop::new(harness).await;
+        let organization = harness.organization("red").await.id;
+        let admin = harness.member("red", ANN, "admin").await;
+        let shop =
+            Shop { harness, organization, cluster: harness.cluster(organization, "shop").await, admin };
         let state = &harness.manager.state;
         let operator = harness.operator_token().await;
         let admin_token = harness.token(Some(shop.organization), Role::Admin, None, None).await;
