@@ -78,6 +78,9 @@ pub struct LinkEdge {
 #[serde(default)]
 pub struct LinkTargets {
     pub links: Vec<ResolvedLink>,
+    /// The ConfigMap's `resourceVersion`, which a node adds as it reads. It never falls, not even in a recovery.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub revision: Option<u64>,
 }
 
 /// A link with the pods that serve it.

@@ -3,12 +3,13 @@
 use std::future::poll_fn;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tracing::debug;
@@ -46,6 +47,7 @@ pub enum OpenError {
 pub struct Tunnel {
     requests: mpsc::Sender<StreamRequest>,
     state: Arc<TunnelState>,
+    send_room: Option<Arc<Semaphore>>,
 }
 
 #[derive(Debug, Default)]
@@ -55,6 +57,7 @@ struct TunnelState {
     /// Cancelled when either end drains, and when the tunnel closes.
     draining: CancellationToken,
     closed: CancellationToken,
+    node_revision: AtomicU64,
 }
 
 impl Tunnel {
@@ -68,8 +71,9 @@ impl Tunnel {
     fn start(io: Box<dyn ByteStream>) -> (Tunnel, BoxFuture<'static, ()>) {
         let (sender, requests) = mpsc::channel(MAX_QUEUED_OPENS);
         let state = Arc::new(TunnelState::default());
-        let tunnel = Tunnel { requests: sender, state: state.clone() };
-        let driver = Driver { session: Session::new(io, yamux::Mode::Client), requests, waiting: None };
+        let session = Session::new(io, yamux::Mode::Client);
+        let tunnel = Tunnel { requests: sender, state: state.clone(), send_room: session.wire().send_room() };
+        let driver = Driver { session, requests, waiting: None };
 
         let unusable_at_end = state.draining.clone().drop_guard();
         let running = async move {
@@ -103,7 +107,8 @@ impl Tunnel {
         let (sender, created) = oneshot::channel();
         self.requests.send(sender).await.map_err(|_| OpenError::Closed)?;
         let inner = created.await.map_err(|_| OpenError::Closed)?;
-        let mut stream = TunnelStream::counted(inner, self.state.draining.child_token(), Some(slot));
+        let retired = self.state.draining.child_token();
+        let mut stream = TunnelStream::counted(inner, retired, Some(slot), self.send_room.clone());
 
         stream.write_all(request.as_bytes()).await.map_err(|_| OpenError::Closed)?;
         let code = stream.read_u8().await.map_err(|_| OpenError::Closed)?;
@@ -114,6 +119,12 @@ impl Tunnel {
     /// Returns the number of streams that are open or being opened.
     pub fn open_streams(&self) -> usize {
         self.state.streams.len()
+    }
+
+    /// Returns the revision of the node's targets, or 0 until the node has named one. A node with a lower revision than
+    /// another may have addresses that are now those of other pods.
+    pub fn revision(&self) -> u64 {
+        self.state.node_revision.load(Ordering::Relaxed)
     }
 
     /// Returns false once either end drains, or the tunnel has closed.
@@ -149,7 +160,14 @@ struct Driver {
 impl Driver {
     async fn run(mut self, state: &TunnelState) -> io::Result<()> {
         let control = poll_fn(|cx| self.session.poll_open(cx)).await;
-        let heartbeats = keep_alive(std::future::ready(control), self.session.wire(), &state.draining);
+        let no_revision = watch::channel(0).1;
+        let heartbeats = keep_alive(
+            std::future::ready(control),
+            self.session.wire(),
+            &state.draining,
+            no_revision,
+            &state.node_revision,
+        );
         let drained = async {
             state.draining.cancelled().await;
             state.streams.close();

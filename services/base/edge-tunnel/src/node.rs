@@ -3,10 +3,11 @@
 use std::future::poll_fn;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 
 use futures::future::BoxFuture;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
@@ -21,6 +22,12 @@ pub trait LinkDialer: Send + Sync + 'static {
     /// Connects to a pod of the link, if the link has this `target`. The edge waits for 10 seconds.
     fn dial<'a>(&'a self, link_id: &'a str, target: &'a str)
     -> BoxFuture<'a, Result<AppConnection, Refusal>>;
+
+    /// Returns the revision of the targets that [`LinkDialer::dial`] uses, or 0 if it has none. The edge learns of
+    /// each change.
+    fn revision(&self) -> watch::Receiver<u64> {
+        watch::channel(0).1
+    }
 }
 
 /// A connection to a pod.
@@ -73,7 +80,8 @@ fn serve_boxed(
         let session = Session::new(io, yamux::Mode::Server);
         let (control_sender, control) = oneshot::channel();
         let control = async { control.await.map_err(|_| reset_error()) };
-        let heartbeats = keep_alive(control, session.wire(), &drain);
+        let edge_revision = AtomicU64::new(0);
+        let heartbeats = keep_alive(control, session.wire(), &drain, dialer.revision(), &edge_revision);
         tokio::select! {
             biased;
             error = heartbeats => Err(error),

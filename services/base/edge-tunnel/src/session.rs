@@ -1,10 +1,12 @@
 //! The parts of a tunnel that both ends share: the multiplexer and the heartbeats.
 
 use std::io;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use yamux::{Config, Connection, Mode};
 
@@ -29,7 +31,10 @@ const MAX_SILENT_INTERVALS: u32 = 3;
 /// The ID of the first stream that the edge opens.
 pub(crate) const CONTROL_STREAM_ID: u32 = 1;
 
-// The messages on the control stream. Unknown ones count as heartbeats.
+/// A message on the control stream is its kind, and the sender's revision in 8 bytes.
+const MESSAGE_BYTES: usize = 9;
+
+// The kinds of messages. Unknown ones count as heartbeats.
 const HEARTBEAT: u8 = 0;
 const DRAINING: u8 = 1;
 
@@ -47,7 +52,7 @@ impl Session {
         config.set_max_num_streams(MAX_YAMUX_STREAMS);
         config.set_split_send_size(MAX_FRAME_BYTES);
 
-        let wire = Wire::new(io);
+        let wire = Wire::new(io, mode == Mode::Client);
         Session { connection: Connection::new(wire.clone(), config, mode), wire }
     }
 
@@ -77,21 +82,25 @@ impl Session {
     }
 }
 
-/// Exchanges heartbeats, and keeps `draining` the same at both ends. Returns the reason why the tunnel is dead.
+/// Exchanges heartbeats, and keeps `draining` the same at both ends. Each end's `revision` arrives in the other's
+/// `peer_revision`. Returns the reason why the tunnel is dead.
 pub(crate) async fn keep_alive(
     control: impl Future<Output = io::Result<yamux::Stream>>,
     wire: Wire,
     draining: &CancellationToken,
+    revision: watch::Receiver<u64>,
+    peer_revision: &AtomicU64,
 ) -> io::Error {
+    let send_room = wire.send_room();
     let exchange = async {
         let control = match control.await {
-            Ok(control) => TunnelStream::new(control),
+            Ok(control) => TunnelStream::counted(control, CancellationToken::new(), None, send_room),
             Err(error) => return error,
         };
         let (reader, writer) = tokio::io::split(control);
         tokio::select! {
-            error = send_heartbeats(writer, draining) => error,
-            error = receive_heartbeats(reader, draining) => error,
+            error = send_heartbeats(writer, draining, revision) => error,
+            error = receive_heartbeats(reader, draining, peer_revision) => error,
         }
     };
     tokio::select! {
@@ -103,15 +112,19 @@ pub(crate) async fn keep_alive(
 async fn send_heartbeats(
     mut writer: tokio::io::WriteHalf<TunnelStream>,
     draining: &CancellationToken,
+    mut revision: watch::Receiver<u64>,
 ) -> io::Error {
     loop {
         let is_draining = draining.is_cancelled();
-        if let Err(error) = writer.write_u8(if is_draining { DRAINING } else { HEARTBEAT }).await {
+        let mut message = [if is_draining { DRAINING } else { HEARTBEAT }; MESSAGE_BYTES];
+        message[1..].copy_from_slice(&revision.borrow_and_update().to_be_bytes());
+        if let Err(error) = writer.write_all(&message).await {
             return error;
         }
         tokio::select! {
             () = tokio::time::sleep(HEARTBEAT_INTERVAL) => {}
             () = draining.cancelled(), if !is_draining => {}
+            Ok(()) = revision.changed() => {}
         }
     }
 }
@@ -119,14 +132,17 @@ async fn send_heartbeats(
 async fn receive_heartbeats(
     mut reader: tokio::io::ReadHalf<TunnelStream>,
     draining: &CancellationToken,
+    peer_revision: &AtomicU64,
 ) -> io::Error {
-    let mut messages = [0; 64];
+    let mut message = [0; MESSAGE_BYTES];
     loop {
-        match reader.read(&mut messages).await {
-            Ok(0) => return io::ErrorKind::UnexpectedEof.into(),
-            Ok(count) if messages[..count].contains(&DRAINING) => draining.cancel(),
-            Ok(_) => {}
-            Err(error) => return error,
+        if let Err(error) = reader.read_exact(&mut message).await {
+            return error;
+        }
+        let [kind, revision @ ..] = message;
+        peer_revision.store(u64::from_be_bytes(revision), Ordering::Relaxed);
+        if kind == DRAINING {
+            draining.cancel();
         }
     }
 }

@@ -12,16 +12,22 @@ use std::cell::RefCell;
 use std::io::{self, IoSlice};
 use std::ops::Range;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use futures::StreamExt;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio_util::sync::CancellationToken;
+use tokio::sync::Semaphore;
+use tokio_util::sync::{CancellationToken, PollSemaphore};
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use crate::wire::{BLOCK_BYTES, MAX_FRAME_BYTES, protocol_error};
 
 const PREFIX_BYTES: usize = 3;
+
+/// A stream retires once it has carried this much. Its windows have probably grown by then, and they take from the
+/// growth of the tunnel's other streams until it is dropped. With less, a busy link could use up its node's ports.
+const MAX_REUSED_BYTES: usize = 4 * 1024 * 1024;
 
 // The kinds of frames.
 const DATA: u8 = 0;
@@ -42,6 +48,10 @@ pub struct TunnelStream {
     read_state: ReadState,
     has_sent_end: bool,
     retired: CancellationToken,
+    /// The bytes in both directions that are left of [`MAX_REUSED_BYTES`].
+    reusable_bytes: usize,
+    /// See `Wire::send_room`.
+    send_room: Option<PollSemaphore>,
     /// Counts the stream at the edge's end.
     _slot: Option<TaskTrackerToken>,
 }
@@ -56,19 +66,28 @@ enum ReadState {
 
 impl TunnelStream {
     pub(crate) fn new(inner: yamux::Stream) -> TunnelStream {
-        TunnelStream::counted(inner, CancellationToken::new(), None)
+        TunnelStream::counted(inner, CancellationToken::new(), None, None)
     }
 
     pub(crate) fn counted(
         inner: yamux::Stream,
         retired: CancellationToken,
         slot: Option<TaskTrackerToken>,
+        send_room: Option<Arc<Semaphore>>,
     ) -> TunnelStream {
-        TunnelStream { inner, read_state: ReadState::Empty, has_sent_end: false, retired, _slot: slot }
+        TunnelStream {
+            inner,
+            read_state: ReadState::Empty,
+            has_sent_end: false,
+            retired,
+            reusable_bytes: MAX_REUSED_BYTES,
+            send_room: send_room.map(PollSemaphore::new),
+            _slot: slot,
+        }
     }
 
     /// Returns a token that is cancelled once no new request should use this stream: its tunnel drains or has closed,
-    /// or its pod has left the link's Service. Requests in flight can finish.
+    /// its pod has left the link's Service, or it has carried several megabytes. Requests in flight can finish.
     ///
     /// The notice about a pod arrives only while the stream is being read, as HTTP clients do with idle connections.
     pub fn retired(&self) -> CancellationToken {
@@ -90,8 +109,16 @@ impl TunnelStream {
         })
     }
 
-    fn decode(&self, frame: yamux::Packet) -> ReadState {
+    fn count_bytes(&mut self, count: usize) {
+        if (1..=count).contains(&self.reusable_bytes) {
+            self.retired.cancel();
+        }
+        self.reusable_bytes = self.reusable_bytes.saturating_sub(count);
+    }
+
+    fn decode(&mut self, frame: yamux::Packet) -> ReadState {
         let bytes: &[u8] = frame.as_ref();
+        self.count_bytes(bytes.len());
         let &[kind, high, low, ..] = bytes else { return ReadState::Reset };
         let end = bytes.len().min(PREFIX_BYTES + usize::from(u16::from_be_bytes([high, low])));
         match kind {
@@ -181,7 +208,21 @@ impl TunnelStream {
     }
 
     fn poll_write_frame(&mut self, cx: &mut Context<'_>, frame: &[u8]) -> Poll<io::Result<usize>> {
-        futures::AsyncWrite::poll_write(Pin::new(&mut self.inner), cx, frame).map_err(|_| reset_error())
+        let permit = match &mut self.send_room {
+            Some(room) => {
+                Some(ready!(room.poll_acquire_many(cx, frame.len() as u32)).ok_or_else(reset_error)?)
+            }
+            None => None,
+        };
+
+        // A stream that waits for its window holds no room.
+        let polled = futures::AsyncWrite::poll_write(Pin::new(&mut self.inner), cx, frame);
+        let written = ready!(polled).map_err(|_| reset_error())?;
+        if let Some(queued) = permit.and_then(|mut permit| permit.split(written)) {
+            queued.forget();
+        }
+        self.count_bytes(written);
+        Poll::Ready(Ok(written))
     }
 }
 

@@ -11,6 +11,7 @@ use std::task::{Context, Poll, ready};
 
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::sync::Semaphore;
 
 use crate::ByteStream;
 
@@ -34,6 +35,12 @@ const MAX_BYTES_BEFORE_PONG: usize = BATCH_BYTES + 3 * MAX_FRAME_BYTES;
 
 /// Maximum number of bytes that one poll reads, so that a flood delays neither other tasks nor our window updates.
 const MAX_READ_BYTES_PER_POLL: usize = 256 * 1024;
+
+/// Maximum size of the frames that all streams of an edge's tunnel have queued in yamux.
+///
+/// yamux queues a dozen frames for each stream that has a window, and keeps them after the stream is dropped. A node
+/// that grants windows and does not read could make that gigabytes.
+const MAX_QUEUED_BYTES: usize = 1024 * 1024;
 
 // From the yamux specification.
 const HEADER_BYTES: usize = 12;
@@ -59,10 +66,19 @@ struct WireState {
     is_pong_due: bool,
     /// A failed write. It is kept from yamux, which would overlook it and continue with the next frame.
     write_error: Option<io::Error>,
+    send_room: Option<Arc<Semaphore>>,
+}
+
+impl Drop for WireState {
+    fn drop(&mut self) {
+        if let Some(room) = &self.send_room {
+            room.close();
+        }
+    }
 }
 
 impl Wire {
-    pub(crate) fn new(io: Box<dyn ByteStream>) -> Wire {
+    pub(crate) fn new(io: Box<dyn ByteStream>, is_edge: bool) -> Wire {
         Wire(Arc::new(Mutex::new(WireState {
             io,
             inbound: FrameScanner::default(),
@@ -74,7 +90,14 @@ impl Wire {
             has_yielded: false,
             is_pong_due: false,
             write_error: None,
+            send_room: is_edge.then(|| Arc::new(Semaphore::new(MAX_QUEUED_BYTES))),
         })))
+    }
+
+    /// Returns the room in yamux's queues, or `None` at the node's end. A stream must take a permit for each byte that
+    /// it writes, and the wire gives it back. The semaphore closes with the tunnel.
+    pub(crate) fn send_room(&self) -> Option<Arc<Semaphore>> {
+        self.0.lock().send_room.clone()
     }
 
     /// Sends the collected frames. Is ready only once a write has failed.
@@ -135,6 +158,9 @@ impl WireState {
 
         let mut rest = bytes;
         while let Some(header) = self.outbound.next_header(&mut rest) {
+            if let Some(room) = self.send_room.as_ref().filter(|_| header.frame_type == TYPE_DATA) {
+                room.add_permits(header.length);
+            }
             // In this frame, the length is an error code.
             if header.frame_type == TYPE_GO_AWAY && header.length != 0 {
                 return Poll::Ready(Err(protocol_error(

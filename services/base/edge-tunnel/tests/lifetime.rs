@@ -2,7 +2,7 @@ use std::io::ErrorKind;
 use std::time::Duration;
 
 use base_edge_tunnel::OpenError;
-use tokio::io::{AsyncReadExt, duplex};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
 use tokio::time::{Instant, timeout};
 
 use crate::{Ends, SOCKET_BYTES, TARGET, exchange};
@@ -41,6 +41,24 @@ async fn a_retired_stream_still_works_and_leaves_the_others_alone() {
     exchange(&mut stream, &mut pod).await;
     assert!(stream.retired().is_cancelled());
     assert!(!other.retired().is_cancelled() && ends.tunnel.is_usable());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stream_retires_after_a_large_transfer_in_either_direction() {
+    let mut ends = Ends::start();
+    for (length, is_upload, expected) in
+        [(1 << 20, false, false), (5 << 20, false, true), (5 << 20, true, true)]
+    {
+        let (mut stream, mut pod) = ends.open().await;
+        let sent = vec![7; length];
+        let mut received = vec![0; length];
+        if is_upload {
+            tokio::try_join!(stream.write_all(&sent), pod.io.read_exact(&mut received)).unwrap();
+        } else {
+            tokio::try_join!(pod.io.write_all(&sent), stream.read_exact(&mut received)).unwrap();
+        }
+        assert_eq!(stream.retired().is_cancelled(), expected, "{length} {is_upload}");
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -91,6 +91,38 @@ async fn a_node_that_grants_a_huge_window_and_does_not_read_blocks_the_writer() 
 }
 
 #[tokio::test(start_paused = true)]
+async fn all_streams_together_queue_a_megabyte_for_a_node_that_does_not_read() {
+    let (tunnel, first, mut node) = open_stream().await;
+    let mut streams = vec![first];
+    let ids = (STREAM..).step_by(2).take(20);
+    for id in ids.clone().skip(1) {
+        let accept = async {
+            read_frame(&mut node, |header| header[1] == DATA && header[4..8] == id.to_be_bytes()).await;
+            node.write_all(&data_frame(ACK, id, 128)).await.unwrap();
+        };
+        let (opened, ()) = tokio::join!(tunnel.open("web", TARGET), accept);
+        streams.push(opened.unwrap().0);
+    }
+    for id in ids {
+        node.write_all(&header(WINDOW_UPDATE, 0, id, 1 << 30)).await.unwrap();
+    }
+
+    // The frames of a dropped stream stay in the queue.
+    let part = vec![7; 64 * 1024];
+    let mut total = 0;
+    let mut last = streams.pop().unwrap();
+    for mut stream in streams {
+        while let Ok(written) = timeout(Duration::from_millis(100), stream.write(&part)).await {
+            total += written.unwrap();
+        }
+    }
+    assert!((1024 * 1024..1536 * 1024).contains(&total), "{total}");
+
+    let (written, ()) = tokio::join!(last.write(&part), async { tunnel.close() });
+    assert!(written.is_err(), "a waiting writer learns of the tunnel's end");
+}
+
+#[tokio::test(start_paused = true)]
 async fn padding_reveals_nothing_of_earlier_frames() {
     let (_tunnel, mut stream, mut node) = open_stream().await;
     stream.write_all(&[7; 1000]).await.unwrap();

@@ -34,7 +34,7 @@ pub fn start(lab: &Lab, edge: LinkEdge, pod: SocketAddr) -> Result<Process> {
         pods: vec![LinkPod { address: pod, blocked: false }],
         ..ResolvedLink::default()
     };
-    let targets = LinkTargets { links: vec![link] };
+    let targets = LinkTargets { links: vec![link], revision: None };
 
     let state_dir = lab.new_dir()?;
     std::fs::write(state_dir.join(format!("{TUNNELS_CONFIG_MAP}.json")), serde_json::to_vec(&tunnels)?)?;

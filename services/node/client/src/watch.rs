@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
+use kube::api::ListParams;
 use kube::runtime::watcher::{self, Event};
 use kube::runtime::{WatchStreamExt, watcher as watch_objects};
 use kube::{Api, Client, Resource, ResourceExt};
@@ -134,8 +135,26 @@ pub async fn run_watch<K>(
             }
         }
 
-        warn!(%resource, "failed to watch: forbidden for all identities");
+        warn!(%resource, "failed to watch: forbidden for all identities; will retry");
+        wait_while_forbidden(&apis, config.field_selector.clone()).await;
+    }
+}
+
+/// Waits without logging, because an older or a stock control plane never grants some watches. It lists, because a
+/// watcher logs each denial.
+async fn wait_while_forbidden<K>(apis: &[Api<K>], field_selector: Option<String>)
+where
+    K: Resource + Clone + std::fmt::Debug + DeserializeOwned + Send + 'static,
+{
+    let params = ListParams { field_selector, limit: Some(1), ..ListParams::default() };
+    loop {
         tokio::time::sleep(FORBIDDEN_RETRY_DELAY).await;
+        for api in apis {
+            let error = api.list(&params).await.err();
+            if !matches!(error, Some(kube::Error::Api(status)) if status.code == 403) {
+                return;
+            }
+        }
     }
 }
 
@@ -174,5 +193,45 @@ impl SliceOwners {
         let mut former = EndpointSlice { metadata: slice.metadata.clone(), ..EndpointSlice::default() };
         former.labels_mut().insert(SERVICE_NAME.to_owned(), former_owner);
         Some(former)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::convert::Infallible;
+    use std::pin::pin;
+    use std::sync::Arc;
+    use std::sync::atomic::{AtomicBool, Ordering};
+
+    use k8s_openapi::api::core::v1::ConfigMap;
+    use kube::client::Body;
+    use tokio::time::timeout;
+
+    use super::*;
+
+    const DENIAL: &str = r#"{"kind": "Status", "status": "Failure", "reason": "Forbidden", "code": 403}"#;
+    const EMPTY_LIST: &str = r#"{"kind": "ConfigMapList", "apiVersion": "v1", "metadata": {}, "items": []}"#;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_forbidden_watch_starts_again_only_once_it_is_allowed() {
+        let is_allowed = Arc::new(AtomicBool::new(false));
+        let server_allows = is_allowed.clone();
+        let server = tower::service_fn(move |request: http::Request<Body>| {
+            // A grant for one object covers only the lists that name it.
+            let is_named = request.uri().query().is_some_and(|query| query.contains("links"));
+            let (code, body) = if is_named && server_allows.load(Ordering::Relaxed) {
+                (200_u16, EMPTY_LIST)
+            } else {
+                (403, DENIAL)
+            };
+            let response = http::Response::builder().status(code).body(Body::from(body.as_bytes().to_vec()));
+            std::future::ready(Ok::<_, Infallible>(response.unwrap()))
+        });
+        let apis = [Api::<ConfigMap>::all(Client::new(server, "default"))];
+
+        let mut waiting = pin!(wait_while_forbidden(&apis, Some("metadata.name=links".to_owned())));
+        assert!(timeout(FORBIDDEN_RETRY_DELAY * 10, &mut waiting).await.is_err());
+        is_allowed.store(true, Ordering::Relaxed);
+        timeout(FORBIDDEN_RETRY_DELAY * 2, waiting).await.unwrap();
     }
 }

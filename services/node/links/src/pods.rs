@@ -44,6 +44,7 @@ pub(crate) struct PodTable {
     connector: PodConnector,
     links: Mutex<HashMap<String, LinkState>>,
     is_known: watch::Sender<bool>,
+    revision: watch::Sender<u64>,
 }
 
 #[derive(Default)]
@@ -80,7 +81,12 @@ struct ChosenPod {
 
 impl PodTable {
     pub(crate) fn new(connector: PodConnector) -> PodTable {
-        PodTable { connector, links: Mutex::default(), is_known: watch::Sender::new(false) }
+        PodTable {
+            connector,
+            links: Mutex::default(),
+            is_known: watch::Sender::new(false),
+            revision: watch::Sender::new(0),
+        }
     }
 
     /// Waits for the first targets. A tunnel that came before them would refuse every link.
@@ -117,6 +123,7 @@ impl PodTable {
             state.target.is_some() || !state.pods.is_empty()
         });
 
+        self.revision.send_replace(targets.revision.unwrap_or(0));
         self.is_known.send_replace(true);
         links.values().flat_map(|link| link.pods.values()).filter_map(|pod| pod.closes_at).min()
     }
@@ -211,11 +218,16 @@ impl LinkState {
         }
         self.pods.retain(|address, pod| {
             let is_blocked = is_blocked.get(address).copied();
-            // Policies check only new connections, so the edge's pooled ones would keep a blocked link working.
-            if has_new_protocol || is_blocked.is_none_or(|is_blocked| is_blocked && !pod.is_blocked) {
+            if has_new_protocol || is_blocked != Some(pod.is_blocked) {
                 std::mem::take(&mut pod.retire).cancel();
             }
+
+            // Policies check only new connections, and the pod's node may get its rules later than we get the hint. So
+            // the edge must not reuse any connection to a blocked pod, not even a later one.
             pod.is_blocked = is_blocked.unwrap_or(false);
+            if pod.is_blocked {
+                pod.retire.cancel();
+            }
 
             // A pod that is ready again in time keeps its connections.
             pod.closes_at = is_blocked.is_none().then(|| pod.closes_at.unwrap_or(now + REMOVAL_GRACE));
@@ -262,6 +274,10 @@ impl LinkDialer for PodDialer {
                 guard: Box::new((permit, pod.load)),
             })
         })
+    }
+
+    fn revision(&self) -> watch::Receiver<u64> {
+        self.pods.revision.subscribe()
     }
 }
 
@@ -357,11 +373,20 @@ mod tests {
             let _ = timeout(REMOVAL_GRACE / 2, &mut following).await;
             assert!(open.retire.is_cancelled() && !open.abort.is_cancelled());
             let next = table.choose("web", TARGET, &[], Instant::now());
-            assert!(next.is_err() || next.is_ok_and(|next| next.is_blocked && !next.retire.is_cancelled()));
+            assert!(next.is_err() || next.is_ok_and(|next| next.is_blocked && next.retire.is_cancelled()));
 
             sender.send_replace(Some(later));
             let _ = timeout(REMOVAL_GRACE, &mut following).await;
             assert_eq!(open.abort.is_cancelled(), is_aborted);
+        }
+    }
+
+    #[test]
+    fn connections_are_reused_only_while_their_pod_is_not_blocked() {
+        let table = table(&LinkTargets::default());
+        for is_blocked in [true, true, false, true, false] {
+            table.apply(&targets(&[(1, is_blocked)]), Instant::now());
+            assert_eq!(choose(&table).retire.is_cancelled(), is_blocked);
         }
     }
 

@@ -96,7 +96,7 @@ impl Lab {
         let tunnels = json!({"cluster_id": CLUSTER, "edges": edges, "carriers": ["n1"]});
         let live_pod = start_echo_pod().await;
         let pods = json!([{"address": SocketAddr::new(live_pod.ip(), DEAD_PORT)}, {"address": live_pod}]);
-        let targets = json!({"links": [{"id": "web", "target": TARGET, "pods": pods}]});
+        let targets = json!({"links": [{"id": "web", "target": TARGET, "pods": pods}], "revision": 7});
         for (name, content) in [(TUNNELS_CONFIG_MAP, tunnels), (TARGETS_CONFIG_MAP, targets)] {
             std::fs::write(lab.dir.path().join(format!("{name}.json")), content.to_string()).unwrap();
         }
@@ -154,6 +154,7 @@ async fn a_carrier_serves_only_its_links_and_skips_a_dead_pod() {
     // The second stream tries the other pod first, if the first stream did not.
     let _streams = [open(&tunnel).await, open(&tunnel).await];
     assert_eq!(tunnel.open("other", TARGET).await.unwrap_err(), OpenError::Refused(Refusal::UnknownLink));
+    assert_eq!(tunnel.revision(), 7);
 }
 
 #[tokio::test]
