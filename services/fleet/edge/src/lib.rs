@@ -59,7 +59,7 @@ const LAST_REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Configuration of an edge.
 #[derive(Debug, Clone)]
 pub struct EdgeConfig {
-    /// Holds the saved table, and the key that the edge presents to nodes.
+    /// Holds the saved table, the usage that no manager has got yet, and the key that the edge presents to nodes.
     pub data_dir: PathBuf,
     /// The address for visitors. `[::]` accepts IPv4 too.
     pub listen: SocketAddr,
@@ -126,6 +126,7 @@ struct EdgeState {
     connection_tasks: TaskGroup,
     drain: DrainSchedule,
     is_draining: AtomicBool,
+    was_ready: AtomicBool,
 
     usage: UsageLedger,
     counters: Counters,
@@ -193,6 +194,7 @@ async fn start_edge(config: EdgeConfig, fleet: FleetLink, tasks: &TaskGroup) -> 
         connection_tasks: tasks.child(),
         drain: DrainSchedule::default(),
         is_draining: AtomicBool::new(false),
+        was_ready: AtomicBool::new(false),
         usage: UsageLedger::default(),
         counters: Counters::default(),
     });
@@ -207,11 +209,17 @@ async fn start_edge(config: EdgeConfig, fleet: FleetLink, tasks: &TaskGroup) -> 
         node_listen_address: node_socket.local_addr().unwrap_or(config.node_listen),
         visitor_listener: tasks.child(),
         node_tasks: tasks.child(),
-        reporter: Reporter::new(state.clone(), &config.node_address, tunnel_key.hash.clone()),
+        reporter: Reporter::new(
+            state.clone(),
+            &config.node_address,
+            tunnel_key.hash.clone(),
+            config.data_dir.join("unreported-usage"),
+        ),
     };
     let synced = CancellationToken::new();
     tasks.spawn(managers::follow(state.clone(), writer, table_path, synced.clone(), tasks.clone()));
     tasks.spawn(edge.reporter.clone().run());
+    tasks.spawn(edge.reporter.clone().keep_saved());
     tasks.spawn(certificate::keep_current(state.clone()));
     tasks.spawn(proxy::sweep::run(state.clone()));
     let node_tasks = edge.node_tasks.clone();
@@ -237,7 +245,7 @@ impl Edge {
     }
 
     /// Stops accepting, and closes the visitors' connections one after another, each after its requests have finished.
-    /// Closes the rest after `timeout`. Then closes the tunnels, and reports the last usage within two seconds.
+    /// Closes the rest after `timeout`. Then closes the tunnels, and reports the last usage or saves it.
     pub fn drain(&self, timeout: Duration) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             let state = &self.state;
@@ -259,6 +267,7 @@ impl Edge {
             state.connection_tasks.stopping().cancel();
             self.node_tasks.stopping().cancel();
             let _ = tokio::time::timeout(LAST_REPORT_TIMEOUT, self.reporter.report()).await;
+            self.reporter.save().await;
         })
     }
 }

@@ -1,10 +1,15 @@
 //! The edge's metrics and readiness on the admin port. No label has a value that a tenant chose.
 
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use base_admin::{AdminServer, MetricSet};
+use tokio::time::Instant;
 
 use crate::{Edge, EdgeState, certificate};
+
+/// A node dials a restarted edge within a second.
+const READINESS_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The way in which a request was handled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -40,15 +45,42 @@ impl Counters {
 }
 
 impl Edge {
-    /// Makes `/readyz` fail until the edge has a link table, from a manager or from its disk.
+    /// Makes `/readyz` report [`Edge::readiness`].
     pub fn register_readiness_check(&self, admin: &AdminServer) {
-        let state = self.state.clone();
-        admin.add_readiness_check(move || {
-            std::future::ready(match state.table.load().is_complete {
-                true => Ok(()),
-                false => Err("no manager has sent the link table yet".to_owned()),
-            })
+        let edge = self.clone();
+        admin.add_readiness_check(move || std::future::ready(edge.readiness()));
+    }
+
+    /// Fails until the edge has a link table, from a manager or from its disk, and no request would wait for a
+    /// cluster's first tunnel. A cluster without nodes delays that by [`crate::EdgeLimits::node_timeout`].
+    pub fn readiness(&self) -> Result<(), String> {
+        // A later cluster must not take the edge out of its load balancer.
+        if self.state.was_ready.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        let table = self.state.table.load_full();
+        if !table.is_complete {
+            return Err("no manager has sent the link table yet".to_owned());
+        }
+
+        let now = Instant::now();
+        let awaits_tunnel = table.clusters.values().any(|routes| {
+            routes.cluster.tunnels.count() == 0
+                && routes.routes.iter().any(|route| now < route.link.new_until)
         });
+        if awaits_tunnel {
+            return Err("the nodes of some clusters have not connected yet".to_owned());
+        }
+        self.state.was_ready.store(true, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Waits until the edge is ready, but no longer than it waits for nodes.
+    pub async fn wait_for_nodes(&self) {
+        let deadline = self.state.started_at + self.state.limits.node_timeout;
+        while self.readiness().is_err() && Instant::now() < deadline {
+            tokio::time::sleep(READINESS_INTERVAL).await;
+        }
     }
 
     /// Adds the edge's metrics to `admin`.

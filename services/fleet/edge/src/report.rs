@@ -1,7 +1,12 @@
 //! Counts the bytes that each cluster has sent to visitors, and reports them to a manager with the edge's address, key
 //! and certificate.
+//!
+//! Counts that no manager has got are saved, and the next process reports them under their own run's ID. A manager
+//! counts each byte of a run once, so it does no harm to repeat them.
 
 use std::collections::HashMap;
+use std::io;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, UNIX_EPOCH};
@@ -9,6 +14,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use fleet_model::HostPort;
 use fleet_rpc::{LinkUsage, MAX_USAGE_PER_REPORT, ReportEdgeRequest};
 use parking_lot::Mutex;
+use prost::Message;
 use tonic::Status;
 
 use crate::SharedState;
@@ -20,6 +26,10 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Nodes learn of a new edge only through its first report.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Maximum number of earlier runs whose usage is kept. Only an edge that sends data between this many restarts, all
+/// without a manager, loses the oldest.
+const MAX_EARLIER_RUNS: usize = 100;
 
 /// The bytes of each cluster since the process started.
 #[derive(Default)]
@@ -75,17 +85,48 @@ pub(crate) struct Reporter {
     state: SharedState,
     /// The fields that are the same in every report.
     constant: ReportEdgeRequest,
+    /// The `run_id` and unreported `usage` of earlier processes, oldest first.
+    earlier_runs: Arc<Mutex<Vec<ReportEdgeRequest>>>,
+    /// The file for those and for this run, each preceded by its length. It is locked while the file is written.
+    path: Arc<Mutex<PathBuf>>,
+}
+
+fn load_runs(path: &Path) -> io::Result<Vec<ReportEdgeRequest>> {
+    let bytes = match std::fs::read(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+        read => read?,
+    };
+    let mut rest = bytes.as_slice();
+    let mut runs = Vec::new();
+    while !rest.is_empty() {
+        runs.push(ReportEdgeRequest::decode_length_delimited(&mut rest).map_err(io::Error::other)?);
+    }
+    Ok(runs.split_off(runs.len().saturating_sub(MAX_EARLIER_RUNS)))
 }
 
 impl Reporter {
-    pub(crate) fn new(state: SharedState, node_address: &HostPort, key_hash: String) -> Reporter {
+    pub(crate) fn new(
+        state: SharedState,
+        node_address: &HostPort,
+        key_hash: String,
+        path: PathBuf,
+    ) -> Reporter {
+        let earlier_runs = load_runs(&path).unwrap_or_else(|error| {
+            tracing::error!(file = %path.display(), error = %base_error::chain(&error), "failed to read the saved usage");
+            Vec::new()
+        });
         let constant = ReportEdgeRequest {
             node_address: node_address.to_string(),
             key_hash,
             run_id: uuid::Uuid::new_v4().to_string(),
             ..ReportEdgeRequest::default()
         };
-        Reporter { state, constant }
+        Reporter {
+            state,
+            constant,
+            earlier_runs: Arc::new(Mutex::new(earlier_runs)),
+            path: Arc::new(Mutex::new(path)),
+        }
     }
 
     /// Never returns.
@@ -101,30 +142,70 @@ impl Reporter {
         }
     }
 
-    /// Sends one report, or several if the usage does not fit into one.
+    /// Never returns.
+    pub(crate) async fn keep_saved(self) {
+        loop {
+            tokio::time::sleep(REPORT_INTERVAL).await;
+            self.save().await;
+        }
+    }
+
+    /// Writes the usage that no manager has got yet to the disk.
+    #[expect(clippy::disallowed_methods, reason = "it saves the usage of all clusters")]
+    pub(crate) async fn save(&self) {
+        let reporter = self.clone();
+        let saved = tokio::task::spawn_blocking(move || reporter.write_file()).await;
+        if let Err(error) = saved.unwrap_or_else(|error| Err(io::Error::other(error))) {
+            tracing::warn!(error = %base_error::chain(&error), "failed to save the unreported usage");
+        }
+    }
+
+    fn write_file(&self) -> io::Result<()> {
+        let path = self.path.lock();
+        let mut runs = self.earlier_runs.lock().clone();
+        runs.push(self.build_report(&self.constant.run_id, self.state.usage.unreported()));
+        runs.retain(|run| !run.usage.is_empty());
+        let bytes: Vec<u8> =
+            runs.iter().flat_map(ReportEdgeRequest::encode_length_delimited_to_vec).collect();
+        base_files::replace_private(&path, &bytes)
+    }
+
+    /// Sends one report, or several if the usage does not fit into one. Then sends the usage of earlier runs.
     pub(crate) async fn report(&self) -> Result<(), Status> {
         let mut unreported = self.state.usage.unreported();
         loop {
             let usage = unreported.split_off(unreported.len().saturating_sub(MAX_USAGE_PER_REPORT));
-            let request = self.build_report(usage.clone());
-            let send = move |mut client: Client| {
-                let request = request.clone();
-                async move { client.report_edge(request).await }
-            };
-            managers::call(&self.state, send).await?;
-
+            self.send(self.build_report(&self.constant.run_id, usage.clone())).await?;
             self.state.usage.mark_reported(&usage);
             if unreported.is_empty() {
-                return Ok(());
+                break;
             }
         }
+
+        let earlier_runs = self.earlier_runs.lock().clone();
+        for run in earlier_runs {
+            for usage in run.usage.chunks(MAX_USAGE_PER_REPORT) {
+                self.send(self.build_report(&run.run_id, usage.to_vec())).await?;
+            }
+            self.earlier_runs.lock().retain(|other| other.run_id != run.run_id);
+        }
+        Ok(())
     }
 
-    fn build_report(&self, usage: Vec<LinkUsage>) -> ReportEdgeRequest {
+    async fn send(&self, request: ReportEdgeRequest) -> Result<(), Status> {
+        let send = move |mut client: Client| {
+            let request = request.clone();
+            async move { client.report_edge(request).await }
+        };
+        managers::call(&self.state, send).await.map(drop)
+    }
+
+    fn build_report(&self, run_id: &str, usage: Vec<LinkUsage>) -> ReportEdgeRequest {
         let expires_at = self.state.certificate.as_ref().and_then(WildcardCertificate::expires_at);
         let since_epoch =
             expires_at.and_then(|time| time.duration_since(UNIX_EPOCH).ok()).unwrap_or_default();
         ReportEdgeRequest {
+            run_id: run_id.to_owned(),
             usage,
             certificate_expires_at_ms: i64::try_from(since_epoch.as_millis()).unwrap_or(i64::MAX),
             certificate_problem: certificate::problem(&self.state).unwrap_or_default(),

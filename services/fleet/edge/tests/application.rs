@@ -25,6 +25,7 @@ use hyper::body::Incoming;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
 use parking_lot::Mutex;
+use tokio::sync::watch;
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 
@@ -35,6 +36,8 @@ pub struct Application {
     pub dial_result: Mutex<Result<AppProtocol, Refusal>>,
     /// Cancel it to take the present pod out of the Service.
     pub retire: Mutex<CancellationToken>,
+    /// The revision of the node's targets.
+    pub revision: watch::Sender<u64>,
     pub connections: AtomicUsize,
     pub requests: Arc<AtomicUsize>,
     tls: TlsAcceptor,
@@ -52,6 +55,7 @@ impl Application {
         Arc::new(Application {
             dial_result: Mutex::new(Ok(AppProtocol::Http1)),
             retire: Mutex::default(),
+            revision: watch::Sender::new(0),
             connections: AtomicUsize::new(0),
             requests: Arc::default(),
             tls: base_net::tls::server(&certificate, None, &["h2", "http/1.1"]).unwrap().into(),
@@ -80,6 +84,10 @@ impl LinkDialer for Application {
         _target: &'a str,
     ) -> BoxFuture<'a, Result<AppConnection, Refusal>> {
         Box::pin(ready(self.connect()))
+    }
+
+    fn revision(&self) -> watch::Receiver<u64> {
+        self.revision.subscribe()
     }
 }
 

@@ -1,6 +1,7 @@
 //! Starting, reporting, renewing the certificate and stopping.
 
 use std::cell::Cell;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use base_net::pki;
@@ -8,10 +9,11 @@ use bytes::Bytes;
 use http_body::Frame;
 use http_body_util::BodyExt;
 
+use crate::application::Application;
 use crate::client::{
     Protocol, TEST_TIMEOUT, assert_closes, assert_echoes, channel, full, next_data, request, soon,
 };
-use crate::lab::{BLOG, Lab, SITE, TOKEN, WAIT, WEB, token, url, write_certificate};
+use crate::lab::{BLOG, Lab, NODES, SITE, TOKEN, WAIT, WEB, node_certificate, token, url, write_certificate};
 
 #[tokio::test]
 async fn a_restarted_edge_serves_its_confirmed_table_without_a_manager() {
@@ -50,6 +52,51 @@ async fn a_restarted_edge_keeps_its_key_and_prefers_the_managers_table() {
     assert_eq!(latest().key_hash, first.key_hash);
     assert_eq!(latest().node_address, "edge.example.net:7444");
     assert!(first.key_hash.starts_with("sha256:") && first.certificate_expires_at_ms > 0);
+}
+
+#[tokio::test]
+async fn an_edge_is_ready_once_each_cluster_has_a_tunnel() {
+    let mut lab = Lab::with_limits(|limits| limits.node_timeout = Duration::from_secs(600)).await;
+    lab.restart_edge().await;
+    let shop = lab.shop_node("a").await;
+    lab.wait_for_metric("roadstead_edge_tunnels", 1).await;
+    assert!(lab.edge.readiness().is_err());
+
+    let certificate = node_certificate(&lab.rival_ca, "system:node:a", &[NODES]);
+    let _rival = lab.dial("rival", &certificate, Application::new()).await;
+    soon(lab.edge.wait_for_nodes()).await;
+    drop(shop);
+    lab.wait_for_metric("roadstead_edge_tunnels", 1).await;
+    assert_eq!(lab.edge.readiness(), Ok(()));
+}
+
+#[tokio::test]
+async fn a_cluster_without_nodes_only_delays_readiness() {
+    let mut lab = Lab::with_limits(|limits| limits.node_timeout = Duration::from_millis(100)).await;
+    lab.restart_edge().await;
+    WAIT.assert("the edge is ready", async || lab.edge.readiness().is_ok()).await;
+}
+
+#[tokio::test]
+async fn bytes_that_no_manager_got_are_reported_after_restarts() {
+    let mut lab = Lab::start().await;
+    WAIT.assert("the edge reports", async || !lab.manager.reports.lock().is_empty()).await;
+    let run_id = lab.manager.reports.lock()[0].run_id.clone();
+    lab.manager.refuses_reports.store(true, Ordering::Relaxed);
+    assert_eq!(lab.get(&url(SITE, "/"), &[]).await.status, 200);
+    lab.wait_for_metric("roadstead_edge_open_requests", 0).await;
+    let expected = lab.metric("roadstead_edge_sent_bytes_total");
+
+    for _ in 0..2 {
+        soon(lab.edge.drain(Duration::from_secs(1))).await;
+        lab.restart_edge().await;
+    }
+    lab.manager.refuses_reports.store(false, Ordering::Relaxed);
+    let with_usage = || lab.manager.reports.lock().iter().find(|report| !report.usage.is_empty()).cloned();
+    WAIT.assert("the usage arrives", async || with_usage().is_some()).await;
+    let report = with_usage().unwrap();
+    assert_eq!(report.run_id, run_id);
+    assert_eq!(report.usage[0].sent_bytes, expected);
 }
 
 #[tokio::test]

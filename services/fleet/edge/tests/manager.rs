@@ -1,6 +1,7 @@
 //! A manager that streams a table which the test edits.
 
 use std::collections::{HashMap, HashSet};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use base64::Engine;
@@ -23,6 +24,7 @@ pub struct FakeManager {
     pub table: watch::Sender<LinkUpdate>,
     pub confirmed: Mutex<HashSet<String>>,
     pub reports: Mutex<Vec<ReportEdgeRequest>>,
+    pub refuses_reports: AtomicBool,
     pub codes: Mutex<HashMap<String, IssuedCode>>,
 }
 
@@ -64,6 +66,9 @@ impl Links for FakeManager {
         &self,
         request: Request<ReportEdgeRequest>,
     ) -> Result<Response<ReportEdgeResponse>, Status> {
+        if self.refuses_reports.load(Ordering::Relaxed) {
+            return Err(Status::unavailable("the database is down"));
+        }
         self.reports.lock().push(request.into_inner());
         Ok(Response::new(ReportEdgeResponse {}))
     }

@@ -8,7 +8,7 @@ use fleet_rpc::RevokedNode;
 
 use crate::application::Application;
 use crate::client::{Protocol, soon};
-use crate::lab::{Lab, NODES, SITE, TOKEN, WEB, node_certificate, token, trust, url};
+use crate::lab::{Lab, NODES, SITE, TOKEN, WAIT, WEB, node_certificate, token, trust, url};
 
 const REJOINED: &str = "roadstead:rejoined:1";
 
@@ -57,6 +57,38 @@ async fn a_request_tries_the_other_tunnels() {
     *lab.application.dial_result.lock() = Err(Refusal::Unreachable);
     assert_eq!(lab.client(Protocol::Http2).await.call("POST", &url(SITE, "/"), &[]).await.status, 200);
     assert_eq!(working.requests.load(Ordering::Relaxed), 1);
+}
+
+#[tokio::test]
+async fn a_node_with_older_targets_is_used_only_while_no_other_is_left() {
+    let lab = Lab::start().await;
+    let address = url(SITE, "/");
+    let stale_requests = || lab.application.requests.load(Ordering::Relaxed);
+    lab.application.revision.send_replace(5);
+    assert_eq!(lab.get(&address, &[]).await.status, 200);
+
+    // The edge leaves the pooled connection to the first node unused.
+    let current = Application::new();
+    let certificate = node_certificate(&lab.shop_ca, "system:node:b", &[NODES]);
+    let current_node = lab.dial("shop", &certificate, current.clone()).await;
+    lab.wait_for_metric("roadstead_edge_tunnels", 3).await;
+    current.revision.send_replace(6);
+    WAIT.assert("the second node gets the requests", async || {
+        lab.get(&address, &[]).await;
+        current.requests.load(Ordering::Relaxed) > 0
+    })
+    .await;
+
+    // The first node's pods are no fallback either.
+    let before = stale_requests();
+    *current.dial_result.lock() = Err(Refusal::NoReadyPod);
+    current.retire.lock().cancel();
+    WAIT.assert("the link has no pod", async || lab.get(&address, &[]).await.status == 503).await;
+    assert_eq!(stale_requests(), before);
+
+    drop(current_node);
+    lab.wait_for_metric("roadstead_edge_tunnels", 2).await;
+    assert_eq!(lab.get(&address, &[]).await.status, 200);
 }
 
 #[tokio::test]

@@ -329,8 +329,16 @@ pub(crate) async fn run_edge(args: &RunOptions) -> Result<()> {
         edge = fleet_edge::start(config, member.link(), &process.tasks) => edge?,
         () = process.signals.recv() => return Ok(()),
     };
-    // No probe passes through an edge, so an upgrade relies on its heartbeat to show that the new version has started.
-    spawn_heartbeats(&member, settings, &process.tasks);
+    // No probe passes through an edge, so an upgrade relies on its heartbeat to show that the new version serves.
+    process.tasks.spawn({
+        let edge = edge.clone();
+        let member = member.clone();
+        let tasks = process.tasks.clone();
+        async move {
+            edge.wait_for_nodes().await;
+            spawn_heartbeats(&member, settings, &tasks);
+        }
+    });
     edge.register_metrics(&process.admin);
     edge.register_readiness_check(&process.admin);
     process.report_ready(&())?;

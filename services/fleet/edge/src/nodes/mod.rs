@@ -3,6 +3,7 @@
 //! A node names its cluster in the TLS server name, and presents its kubelet's client certificate. `trust` decides
 //! whether that cluster admits it, and `tunnels` keeps the admitted ones.
 
+mod socket;
 mod trust;
 mod tunnels;
 
@@ -12,12 +13,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use base_edge_tunnel::{ALPN, SOCKET_READ_BUFFER_BYTES, Tunnel};
+use base_edge_tunnel::{ALPN, Tunnel};
 use base_net::eviction::EvictionTicket;
 use base_net::tasks::TaskGroup;
 use rustls::pki_types::UnixTime;
 use rustls::server::Acceptor;
-use tokio::io::BufReader;
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
@@ -26,6 +26,7 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::certificate::TunnelKey;
 use crate::table::{Cluster, Table};
 use crate::{EdgeState, SharedState};
+use socket::NodeSocket;
 use trust::{NodeCredential, NodeVerifier};
 pub(crate) use tunnels::TunnelSet;
 
@@ -52,7 +53,7 @@ enum NodeError {
 }
 
 struct AuthenticatedNode {
-    stream: TlsStream<BufReader<TcpStream>>,
+    stream: TlsStream<NodeSocket>,
     cluster: Arc<Cluster>,
     credential: NodeCredential,
 }
@@ -111,7 +112,7 @@ async fn authenticate(
     key: &TunnelKey,
 ) -> Result<AuthenticatedNode, NodeError> {
     base_listen::set_socket_options(&stream)?;
-    let stream = BufReader::with_capacity(SOCKET_READ_BUFFER_BYTES, stream);
+    let stream = socket::buffered(stream);
     let start = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
     let cluster_id =
         start.client_hello().server_name().and_then(base_edge_tunnel::cluster_of).map(str::to_owned);

@@ -54,10 +54,19 @@ impl TunnelSet {
         self.0.lock().open.len()
     }
 
-    /// Returns the tunnels that open new streams, the one with the fewest streams first.
+    /// Returns the newest revision of the targets that a usable tunnel has. A node with an older one may be cut off
+    /// from the control plane, and its addresses may be those of other pods by now.
+    pub(crate) fn newest_revision(&self) -> u64 {
+        let tunnels = self.0.lock();
+        let usable = tunnels.open.iter().filter(|node| node.tunnel.is_usable());
+        usable.map(|node| node.tunnel.revision()).max().unwrap_or(0)
+    }
+
+    /// Returns the tunnels that open new streams and have the newest targets, the one with the fewest streams first.
     pub(crate) fn usable(&self) -> Vec<Arc<NodeTunnel>> {
+        let newest_revision = self.newest_revision();
         let mut usable = self.list();
-        usable.retain(|node| node.tunnel.is_usable());
+        usable.retain(|node| node.tunnel.is_usable() && node.tunnel.revision() >= newest_revision);
         usable.sort_by_cached_key(|node| node.tunnel.open_streams());
         usable
     }

@@ -76,13 +76,12 @@ pub(crate) struct DownloadBody {
     /// `None` only while the body is dropped.
     upstream: Option<Upstream>,
     exchange: Arc<Exchange>,
-    received_bytes: usize,
     is_complete: bool,
 }
 
 impl DownloadBody {
     pub(crate) fn new(inner: Incoming, upstream: Upstream, exchange: Arc<Exchange>) -> DownloadBody {
-        DownloadBody { inner, upstream: Some(upstream), exchange, received_bytes: 0, is_complete: false }
+        DownloadBody { inner, upstream: Some(upstream), exchange, is_complete: false }
     }
 
     fn poll_next(&mut self, cx: &mut Context<'_>) -> PolledFrame {
@@ -91,7 +90,6 @@ impl DownloadBody {
             return Poll::Ready(None);
         };
         self.is_complete = frame.is_trailers();
-        self.received_bytes += frame.data_ref().map_or(0, Bytes::len);
         Poll::Ready(Some(Ok(frame.map_data(|bytes| Chunk::new(bytes, &self.exchange, Direction::Download)))))
     }
 }
@@ -100,9 +98,8 @@ impl Drop for DownloadBody {
     fn drop(&mut self) {
         if (self.is_complete || self.inner.is_end_stream())
             && !self.exchange.has_ended()
-            && let Some(mut upstream) = self.upstream.take()
+            && let Some(upstream) = self.upstream.take()
         {
-            upstream.received_bytes += self.received_bytes;
             let link = &self.exchange.link;
             link.pool.put(upstream, &link.cluster.organization);
         }

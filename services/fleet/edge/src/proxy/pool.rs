@@ -17,16 +17,12 @@ const MAX_PER_LINK: usize = 512;
 /// An idle connection keeps up to 128 KiB of buffers, and one of its tunnel's streams.
 const MAX_PER_ORGANIZATION: usize = 1024;
 
-const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
-
 /// Some servers close a connection after two idle seconds. A request that cannot be repeated must not race with that.
 const UNREPEATABLE_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// After this time, new pods get their share of the requests, and new NetworkPolicies apply.
-const MAX_AGE: Duration = Duration::from_secs(60);
-
-/// The window of a stream that has carried this much has grown, at the expense of its tunnel's other streams.
-const MAX_RECEIVED_BYTES: usize = 16 << 20;
+/// After this time, new pods get their share of the requests, a grown window returns to its tunnel, and even those
+/// policies apply of which the node gets no hint. A new connection costs one round trip.
+const MAX_AGE: Duration = Duration::from_secs(15);
 
 /// The most recently used connection is last.
 #[derive(Default)]
@@ -48,21 +44,23 @@ impl Drop for PoolSlot {
 }
 
 impl IdleConnection {
-    fn is_reusable(&self, now: Instant, idle_timeout: Duration) -> bool {
-        now - self.since < idle_timeout
-            && now - self.upstream.opened_at < MAX_AGE
+    fn is_reusable(&self, now: Instant) -> bool {
+        now - self.upstream.opened_at < MAX_AGE
             && !self.upstream.is_closed()
             && !self.upstream.retired.is_cancelled()
     }
 }
 
 impl Pool {
-    pub(crate) fn take(&self, kind: RequestKind, is_repeatable: bool) -> Option<Upstream> {
-        let idle_timeout = if is_repeatable { IDLE_TIMEOUT } else { UNREPEATABLE_IDLE_TIMEOUT };
+    /// Takes a connection whose node has the targets of `min_revision` or later ones.
+    pub(crate) fn take(&self, kind: RequestKind, is_repeatable: bool, min_revision: u64) -> Option<Upstream> {
         let now = Instant::now();
         let mut connections = self.0.lock();
         let index = connections.iter().rposition(|connection| {
-            connection.upstream.accepts(kind) && connection.is_reusable(now, idle_timeout)
+            connection.upstream.accepts(kind)
+                && connection.is_reusable(now)
+                && connection.upstream.tunnel.revision() >= min_revision
+                && (is_repeatable || now - connection.since < UNREPEATABLE_IDLE_TIMEOUT)
         })?;
         Some(connections.remove(index).upstream)
     }
@@ -71,7 +69,7 @@ impl Pool {
     pub(crate) fn put(&self, upstream: Upstream, organization: &Arc<Organization>) {
         let of_organization = organization.pooled_connections.fetch_add(1, Ordering::Relaxed);
         let slot = PoolSlot(organization.clone());
-        if of_organization >= MAX_PER_ORGANIZATION || upstream.received_bytes > MAX_RECEIVED_BYTES {
+        if of_organization >= MAX_PER_ORGANIZATION || upstream.retired.is_cancelled() {
             return;
         }
 
@@ -85,7 +83,7 @@ impl Pool {
     /// Closes the connections that no request will use. A draining tunnel waits for that.
     pub(crate) fn remove_expired(&self, now: Instant) {
         let mut connections = self.0.lock();
-        connections.retain(|connection| connection.is_reusable(now, IDLE_TIMEOUT));
+        connections.retain(|connection| connection.is_reusable(now));
         if connections.is_empty() {
             connections.shrink_to_fit();
         }

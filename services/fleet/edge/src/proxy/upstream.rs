@@ -7,7 +7,7 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use base_backoff::ExponentialBackoff;
-use base_edge_tunnel::{AppProtocol, ByteStream, OpenError, Refusal, TunnelStream};
+use base_edge_tunnel::{AppProtocol, ByteStream, OpenError, Refusal, Tunnel, TunnelStream};
 use base_net::tls;
 use futures::future::BoxFuture;
 use http::header::HOST;
@@ -63,10 +63,10 @@ fn application_tls(protocol: &str) -> Arc<ClientConfig> {
 pub(crate) struct Upstream {
     sender: Sender,
     protocol: AppProtocol,
-    /// Canceled when the tunnel drains or closes, and when the pod leaves the Service.
+    pub(crate) tunnel: Tunnel,
+    /// See [`TunnelStream::retired`].
     pub(crate) retired: CancellationToken,
     pub(crate) opened_at: Instant,
-    pub(crate) received_bytes: usize,
     _tasks: DropGuard,
 }
 
@@ -86,7 +86,7 @@ pub(crate) async fn send(
 ) -> Result<(Response<Incoming>, Upstream), Problem> {
     let link = &exchange.link;
     let is_repeatable = request.method().is_idempotent() && request.body().is_end_stream();
-    let mut pooled = link.pool.take(kind, is_repeatable);
+    let mut pooled = link.pool.take(kind, is_repeatable, link.cluster.tunnels.newest_revision());
 
     for _ in 0..MAX_ATTEMPTS {
         let was_pooled = pooled.is_some();
@@ -143,7 +143,7 @@ impl Upstream {
     }
 
     async fn connect(link: &Link, kind: RequestKind, node_timeout: Duration) -> Result<Upstream, Problem> {
-        let (stream, protocol) = open_stream(link, node_timeout).await?;
+        let (tunnel, stream, protocol) = open_stream(link, node_timeout).await?;
         let retired = stream.retired();
         let is_http2 = needs_http2(kind, protocol);
         let tasks = ConnectionTasks(CancellationToken::new());
@@ -163,14 +163,7 @@ impl Upstream {
             start_http(stream, is_http2, tasks)
         };
         let sender = handshake.await.map_err(|_| Problem::NoResponse)?;
-        Ok(Upstream {
-            sender,
-            protocol,
-            retired,
-            opened_at: Instant::now(),
-            received_bytes: 0,
-            _tasks: guard,
-        })
+        Ok(Upstream { sender, protocol, tunnel, retired, opened_at: Instant::now(), _tasks: guard })
     }
 
     /// Addresses the request in the form of the connection's protocol, and sends it.
@@ -201,7 +194,10 @@ impl Upstream {
 }
 
 /// Opens a stream on the first tunnel that can. It waits while the link is new, or a node is being replaced.
-async fn open_stream(link: &Link, node_timeout: Duration) -> Result<(TunnelStream, AppProtocol), Problem> {
+async fn open_stream(
+    link: &Link,
+    node_timeout: Duration,
+) -> Result<(Tunnel, TunnelStream, AppProtocol), Problem> {
     const UNKNOWN_LINK: Problem = Problem::Refused(Refusal::UnknownLink);
     let tunnels = &link.cluster.tunnels;
     let started = Instant::now();
@@ -211,7 +207,7 @@ async fn open_stream(link: &Link, node_timeout: Duration) -> Result<(TunnelStrea
         let mut problem = Problem::NoNode;
         for node in tunnels.usable() {
             match node.tunnel.open(&link.id, &link.target).await {
-                Ok(opened) => return Ok(opened),
+                Ok((stream, protocol)) => return Ok((node.tunnel.clone(), stream, protocol)),
                 Err(OpenError::Refused(refusal)) if matches!(problem, Problem::NoNode | UNKNOWN_LINK) => {
                     problem = Problem::Refused(refusal);
                 }
