@@ -112,7 +112,11 @@ impl Reporter {
         path: PathBuf,
     ) -> Reporter {
         let earlier_runs = load_runs(&path).unwrap_or_else(|error| {
-            tracing::error!(file = %path.display(), error = %base_error::chain(&error), "failed to read the saved usage");
+            tracing::error!(
+                file = %path.display(),
+                error = %base_error::chain(&error),
+                "failed to read the saved usage"
+            );
             Vec::new()
         });
         let constant = ReportEdgeRequest {
