@@ -105,6 +105,21 @@ await runSteps(({ browser, watched }) => {
       },
     ],
     [
+      "an application's page cannot begin a sign-in with a verifier of its own",
+      async () => {
+        const start = new URL("/.roadstead/start", WEB.replace(/\/\/[^.]+/, "//sign-in"));
+        start.search = new URLSearchParams({ host: new URL(WEB).host, challenge: "a".repeat(43) });
+        await tab.goto(WEB);
+        const response = tab.waitForResponse((candidate) => candidate.url() === start.href);
+        await tab.evaluate((url) => location.assign(url), start.href);
+
+        const headers = await (await response).allHeaders();
+        assert.equal(headers.location, `${WEB}/.roadstead/finish?`);
+        assert.equal(headers["set-cookie"], undefined);
+        await applicationLoaded(tab);
+      },
+    ],
+    [
       "the removal closes the guest's WebSockets, and leaves them nothing",
       async () => {
         await tab.goto(WEB);

@@ -26,12 +26,22 @@ fn visit(fleet: &TestFleet) -> Result<()> {
     ensure!(suffix.is_some_and(|suffix| suffix.len() == 6), "{output}");
     let link = TestLink::new(&output);
 
-    // A script is refused, and a browser is sent to the console.
+    // A script is refused, and a browser is sent through the sign-in host to the console.
     let visitor = Visitor::new(fleet.link_client()?)?;
     let navigation = |link: &TestLink| visitor.request(Method::GET, link, "/").header("accept", "text/html");
     visitor.wait_for(&link, "/", 401, "This link is private")?;
-    let redirect = visitor.block_on(async { Ok(navigation(&link).send().await?) })?;
-    let location = redirect.headers().get("location").context("there is no redirect")?.to_str()?;
+    let redirect_of = |request: reqwest::RequestBuilder| -> Result<String> {
+        let response = visitor.block_on(async { Ok(request.send().await?) })?;
+        Ok(response.headers().get("location").context("there is no redirect")?.to_str()?.to_owned())
+    };
+    let location = redirect_of(navigation(&link))?;
+    ensure!(location == format!("{}/.roadstead/begin?next=%2F", link.url), "{location}");
+
+    let sign_in_host = TestLink::new(&format!("http://sign-in{domain}"));
+    let host = link.url.trim_start_matches("http://");
+    let path = format!("/.roadstead/start?host={host}&challenge={}", "a".repeat(43));
+    let start = visitor.request(Method::GET, &sign_in_host, &path).header("sec-fetch-site", "same-origin");
+    let location = redirect_of(start)?;
     ensure!(location.contains(&format!(":{}/links/open?", fleet.manager.port())), "{location}");
 
     let link = link.with_token(&demo.token("web")?);

@@ -213,7 +213,9 @@ async fn plain_http_serves_only_an_origin_below_localhost() {
         assert_eq!(reply.received("x-forwarded-host"), ["site--shop.links.localhost:8080"]);
         assert_eq!(reply.received("x-forwarded-port"), ["8080"]);
     }
-    let reply = lab.get("http://web--shop.links.localhost:8080/", &[("accept", "text/html")]).await;
+    let frame = "http://sign-in.links.localhost:8080/.roadstead/frame?host=web--shop.links.localhost";
+    let reply = lab.get(frame, &[]).await;
+    assert!(reply.text.contains("http://sign-in.links.localhost:8080/.roadstead/start?"), "{reply:?}");
     let cookie = reply.header("set-cookie")[0];
     assert!(cookie.starts_with("roadstead-link-verifier=") && !cookie.contains("Secure"), "{cookie}");
 

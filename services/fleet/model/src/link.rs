@@ -21,6 +21,9 @@ use crate::{EmailAddress, FieldProblem, HostPort};
 /// The request header in which a script sends its token. Applications need `Authorization` themselves.
 pub const TOKEN_HEADER: &str = "roadstead-link-token";
 
+/// The label of the host at which browsers sign in to links. It has no `--`, so no application can run there.
+pub const SIGN_IN_LABEL: &str = "sign-in";
+
 /// Leaves half of a DNS label to the cluster's part.
 pub const MAX_NAME_BYTES: usize = 30;
 

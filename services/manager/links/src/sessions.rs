@@ -1,8 +1,8 @@
 //! Begins the sessions of browsers and scripts.
 //!
 //! A browser's sign-in follows PKCE (RFC 7636). An edge keeps a verifier in an HttpOnly cookie, and sends the browser to
-//! the console with its hash. [`start`] returns a code for that hash and one host, and the edge calls [`redeem_code`]. An
-//! application's service worker can read the code, but not the verifier.
+//! the console with its hash. [`start`] returns a code for that hash and one host, and the edge calls [`redeem_code`]. The
+//! code goes to the edges' sign-in host, because on the link's own host, the application's service worker could read it.
 //!
 //! Not here: the links that a session may open, which `routes` derives anew after every change.
 
@@ -12,7 +12,8 @@ use base_ids::{ClusterId, LinkSessionId};
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use fleet_model::link::{
-    CreateLinkToken, LinkRedirect, LinkToken, MAX_SESSION_SECONDS, StartLinkSession, TOKEN_HEADER,
+    CreateLinkToken, LinkRedirect, LinkToken, MAX_SESSION_SECONDS, SIGN_IN_LABEL, StartLinkSession,
+    TOKEN_HEADER,
 };
 use fleet_pki::link_token::link_token;
 use futures::future::BoxFuture;
@@ -68,9 +69,10 @@ pub fn start<'a>(
 
         let query = url::form_urlencoded::Serializer::new(String::new())
             .append_pair("code", &code.plaintext)
+            .append_pair("host", &request.host)
             .append_pair("next", &request.next)
             .finish();
-        let url = format!("{}{CALLBACK_PATH}?{query}", policy::url(state, &link.label));
+        let url = format!("{}{CALLBACK_PATH}?{query}", policy::url(state, SIGN_IN_LABEL));
         Ok((LinkRedirect { url }, link))
     })
 }
@@ -101,8 +103,7 @@ async fn find_link(state: &CoreState, host: &str) -> Result<Option<LinkRow>, Api
     }
 }
 
-/// Turns a code into a session. An attempt with the wrong host or verifier does not use the code up, so that a page that
-/// has read it cannot spoil the sign-in.
+/// Turns a code into a session. An attempt with the wrong host or verifier does not use the code up.
 ///
 /// # Errors
 /// `Forbidden` if the code is unknown, used or older than a minute, or belongs to another host or verifier.

@@ -18,19 +18,32 @@ use crate::visitors::sign_in;
 
 pub(crate) enum Decision {
     Forward(Admission),
-    /// Send the browser to the console.
+    /// Send the browser on its way to the console.
     StartSignIn,
     /// The session covers other links than the browser has cookies for.
-    UpdateSiblings,
+    UpdateSiblings {
+        session: Arc<Session>,
+        ticket: String,
+    },
     /// The path is one of the edge's own.
     ContinueSignIn,
+    /// The request is for the sign-in host, and only names the link.
+    SignInHost,
     Refuse(Problem),
 }
 
-pub(crate) fn decide(destination: Destination<'_>, head: &Parts, now_ms: i64) -> Decision {
+pub(crate) fn decide(
+    destination: Destination<'_>,
+    head: &Parts,
+    is_sign_in_host: bool,
+    now_ms: i64,
+) -> Decision {
     let Destination { cluster, route, .. } = destination;
     if route.is_off {
         return Decision::Refuse(Problem::Off);
+    }
+    if is_sign_in_host {
+        return Decision::SignInHost;
     }
     if head.method == Method::CONNECT || !head.uri.path().starts_with('/') {
         return Decision::Refuse(Problem::Unsupported);
@@ -57,10 +70,13 @@ pub(crate) fn decide(destination: Destination<'_>, head: &Parts, now_ms: i64) ->
     }
 
     match cookie_session(destination, &head.headers, now_ms) {
-        Some(session)
-            if is_navigation && sign_in::lacks_siblings(destination, session, &head.headers, now_ms) =>
-        {
-            Decision::UpdateSiblings
+        Some(session) if is_navigation => {
+            match sign_in::ticket_for_new_siblings(destination, session, &head.headers, now_ms) {
+                Some(ticket) => {
+                    Decision::UpdateSiblings { session: session.clone(), ticket: ticket.to_owned() }
+                }
+                None => Decision::Forward(Admission::Session(session.clone())),
+            }
         }
         Some(session) => Decision::Forward(Admission::Session(session.clone())),
         None if route.is_public => Decision::Forward(Admission::Public),

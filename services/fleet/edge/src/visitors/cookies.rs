@@ -3,6 +3,8 @@
 //! With HTTPS, the prefix `__Host-` makes browsers refuse a cookie of that name from a neighbor. Headers are handled as
 //! bytes, because an application's cookies need not be ASCII.
 
+use std::borrow::Cow;
+
 use http::header::{COOKIE, SET_COOKIE};
 use http::{HeaderMap, HeaderValue};
 
@@ -15,23 +17,27 @@ const NAME_PREFIX: &str = "roadstead-link-";
 const MAX_VALUES: usize = 4;
 
 #[derive(Clone, Copy)]
-pub(crate) enum Cookie {
+pub(crate) enum Cookie<'a> {
     /// The session's token for this link.
     Session,
-    /// The secret that ties the codes for this host to one browser.
+    /// The secret that ties the codes or tickets for this host to one browser.
     Verifier,
-    /// A digest of the links for which the browser has got cookies.
+    /// A digest of the links for which the browser has got cookies, and the ticket with which it gets further ones.
     Siblings,
+    /// On the sign-in host, the secret that redeems the console's code for the link with this label.
+    Pending(&'a str),
 }
 
-impl Cookie {
-    fn name(self, site: &Site) -> &'static str {
-        let name = match self {
-            Cookie::Session => "__Host-roadstead-link-session",
-            Cookie::Verifier => "__Host-roadstead-link-verifier",
-            Cookie::Siblings => "__Host-roadstead-link-siblings",
-        };
-        if site.origin.is_https() { name } else { &name[HOST_PREFIX.len()..] }
+impl Cookie<'_> {
+    fn name(self, site: &Site) -> Cow<'static, str> {
+        let for_site =
+            |name: &'static str| if site.origin.is_https() { name } else { &name[HOST_PREFIX.len()..] };
+        match self {
+            Cookie::Session => for_site("__Host-roadstead-link-session").into(),
+            Cookie::Verifier => for_site("__Host-roadstead-link-verifier").into(),
+            Cookie::Siblings => for_site("__Host-roadstead-link-siblings").into(),
+            Cookie::Pending(label) => format!("{}{label}", for_site("__Host-roadstead-link-pending-")).into(),
+        }
     }
 }
 
@@ -45,10 +51,11 @@ fn pairs(headers: &HeaderMap) -> impl Iterator<Item = &[u8]> {
 pub(crate) fn values<'a>(
     headers: &'a HeaderMap,
     site: &Site,
-    cookie: Cookie,
+    cookie: Cookie<'_>,
 ) -> impl Iterator<Item = &'a str> + use<'a> {
-    let name = cookie.name(site).as_bytes();
-    let values = pairs(headers).filter_map(move |pair| pair.strip_prefix(name)?.strip_prefix(b"="));
+    let name = cookie.name(site);
+    let values =
+        pairs(headers).filter_map(move |pair| pair.strip_prefix(name.as_bytes())?.strip_prefix(b"="));
     values.filter_map(|value| str::from_utf8(value).ok()).take(MAX_VALUES)
 }
 
@@ -62,7 +69,7 @@ pub(crate) struct CookieJar<'a> {
 }
 
 impl CookieJar<'_> {
-    pub(crate) fn set(&self, headers: &mut HeaderMap, cookie: Cookie, value: &str) {
+    pub(crate) fn set(&self, headers: &mut HeaderMap, cookie: Cookie<'_>, value: &str) {
         // `SameSite` cannot tell one cluster's links from another's, so `access` checks the origin instead.
         let scope = match (self.site.origin.is_https(), self.is_partitioned) {
             (true, true) => "Secure; SameSite=None; Partitioned",

@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use base_net::drain::DrainOnDrop;
+use fleet_model::link::SIGN_IN_LABEL;
 use http::header::{CONNECTION, HOST};
 use http::request::Parts;
 use http::{HeaderValue, Request, Response, StatusCode, Version};
@@ -42,8 +43,17 @@ async fn handle(
     let is_http1 = head.version != Version::HTTP_2;
     let mut page = ErrorPage::new(table.site.as_deref(), &head.headers);
 
-    let result = match host_of(&head).and_then(|host| table.find_host(host)) {
-        Some(destination) => respond(&visitor, &table, destination, head, body, &mut page).await,
+    let label = host_of(&head).and_then(|host| table.site.as_ref()?.origin.label_of(host));
+    let is_sign_in_host = label.as_deref() == Some(SIGN_IN_LABEL);
+    let destination = match is_sign_in_host {
+        true => sign_in::parameter(&head, "host").and_then(|host| table.find_host(&host)),
+        false => label.and_then(|label| table.find_label(&label)),
+    };
+
+    let result = match destination {
+        Some(destination) => {
+            respond(&visitor, &table, destination, is_sign_in_host, head, body, &mut page).await
+        }
         None => {
             drop(DrainOnDrop::new(body));
             state.unknown_host_turns.wait().await;
@@ -73,6 +83,7 @@ async fn respond<'a>(
     visitor: &Arc<Visitor>,
     table: &'a Table,
     destination: Destination<'a>,
+    is_sign_in_host: bool,
     head: Parts,
     body: Incoming,
     page: &mut ErrorPage<'a>,
@@ -80,7 +91,7 @@ async fn respond<'a>(
     let state = &visitor.state;
     let link = &destination.route.link;
     let decision = match destination.site.origin.is_https() == state.certificate.is_some() {
-        true => access::decide(destination, &head, state.now_ms()),
+        true => access::decide(destination, &head, is_sign_in_host, state.now_ms()),
         false => Decision::Refuse(Problem::NotReady),
     };
 
@@ -97,8 +108,11 @@ async fn respond<'a>(
             return Ok((Outcome::Forwarded, response));
         }
         Decision::StartSignIn => Ok(sign_in::start(destination, &head)),
-        Decision::UpdateSiblings => Ok(sign_in::update_siblings(destination, &head)),
-        Decision::ContinueSignIn => Box::pin(sign_in::handle_step(visitor, destination, &head)).await,
+        Decision::UpdateSiblings { session, ticket } => {
+            Ok(sign_in::update_siblings(destination, &head, &session, &ticket, state.now_ms()))
+        }
+        Decision::ContinueSignIn => sign_in::handle_on_link(destination, &head, state.now_ms()),
+        Decision::SignInHost => Box::pin(sign_in::handle_on_sign_in_host(visitor, destination, &head)).await,
         Decision::Refuse(problem) => Err(problem),
     };
 

@@ -1,4 +1,4 @@
-//! The responses that the edge writes itself: errors, redirects and the page of a sign-in.
+//! The responses that the edge writes itself: errors, redirects and the pages of a sign-in.
 
 use base_edge_tunnel::Refusal;
 use bytes::Bytes;
@@ -17,8 +17,14 @@ const DEFAULT_COLOR: &str = "#0b5a78";
 const POLICY: &str = "default-src 'none'; style-src 'unsafe-inline'";
 
 /// Goes on once all images have loaded or failed. The fragment has survived the redirects to this page.
-const CONTINUE_SCRIPT: &str =
-    "addEventListener('load', () => location.replace(document.getElementById('next').href + location.hash))";
+const CONTINUE_SCRIPT: &str = "addEventListener('load', () => top.location.replace(document.getElementById('next').href + location.hash))";
+
+/// Inserts the frame, and gives it the fragment.
+const FRAME_SCRIPT: &str = "const frame = document.querySelector('template').content.firstChild; \
+                            frame.src += location.hash; document.querySelector('main').append(frame)";
+
+/// Without a sandbox that allows it, a frame may navigate the whole window only after a click.
+const FRAME_SANDBOX: &str = "allow-same-origin allow-scripts allow-top-navigation";
 
 /// The reason why a request does not get the application's response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -83,9 +89,10 @@ impl Problem {
             Problem::ForeignOrigin => {
                 ("This link is private", "Only pages of its own cluster may send requests to it.")
             }
-            Problem::SignInFailed => {
-                ("The sign-in has failed", "Open the link again, in a browser that accepts its cookies.")
-            }
+            Problem::SignInFailed => (
+                "The sign-in has failed",
+                "Open the link again, in a current browser that accepts its cookies.",
+            ),
             Problem::SignInUnavailable => {
                 ("Signing in is not possible now", "Open the link again in a moment.")
             }
@@ -169,23 +176,48 @@ pub(crate) fn accepts_html(headers: &HeaderMap) -> bool {
         .is_some_and(|accept| accept.contains("text/html"))
 }
 
-/// Returns a page that loads `images`, and then goes to `next_url`. `nonce` must be random.
-pub(crate) fn signing_in(
+/// Returns a page that shows `frame_url`.
+pub(crate) fn with_frame(site: &Site, frame_url: &str, nonce: &str) -> Response<ResponseBody> {
+    let content = format!(
+        "<template><iframe src=\"{}\" sandbox=\"{FRAME_SANDBOX}\" title=\"Sign-in\" style=\"border:0\"></iframe>\
+         </template><script nonce=\"{nonce}\">{FRAME_SCRIPT}</script>",
+        escape(frame_url)
+    );
+    with_script(document(Some(site), "Signing in", &content), "frame-src *; frame-ancestors 'none'", nonce)
+}
+
+/// Returns a frame for the pages of `parent_origin`, which sends the whole window to `next_url`.
+pub(crate) fn frame(parent_origin: &str, next_url: &str, nonce: &str) -> Response<ResponseBody> {
+    let body = format!("<!doctype html><title>Sign-in</title>{}\n", continuation(next_url, nonce));
+    with_script(body, &format!("frame-ancestors {parent_origin}"), nonce)
+}
+
+/// Returns a page that loads `images`, and then goes to `next_url`.
+pub(crate) fn with_images(
     site: &Site,
     images: &[String],
     next_url: &str,
     nonce: &str,
 ) -> Response<ResponseBody> {
-    let mut content = format!("<p><a id=\"next\" href=\"{}\">Continue</a></p>", escape(next_url));
+    let mut content = continuation(next_url, nonce);
     for image in images {
         content += &format!("<img src=\"{}\" alt=\"\" width=\"0\" height=\"0\">", escape(image));
     }
-    content += &format!("<script nonce=\"{nonce}\">{CONTINUE_SCRIPT}</script>");
+    with_script(document(Some(site), "Signing in", &content), "img-src *; frame-ancestors 'none'", nonce)
+}
 
-    let body = document(Some(site), "Signing in", &content);
+/// Returns a hyperlink, and the script that follows it.
+fn continuation(next_url: &str, nonce: &str) -> String {
+    format!(
+        "<p><a id=\"next\" href=\"{}\" target=\"_top\">Continue</a></p><script nonce=\"{nonce}\">{CONTINUE_SCRIPT}</script>",
+        escape(next_url)
+    )
+}
+
+/// Returns a page whose policy has `directives`, and allows the scripts with `nonce`, which must be random.
+fn with_script(body: String, directives: &str, nonce: &str) -> Response<ResponseBody> {
     let mut response = with_body(StatusCode::OK, "text/html; charset=utf-8", body);
-    let policy = format!("{POLICY}; img-src *; script-src 'nonce-{nonce}'; frame-ancestors 'none'");
-    if let Ok(policy) = HeaderValue::try_from(policy) {
+    if let Ok(policy) = HeaderValue::try_from(format!("{POLICY}; script-src 'nonce-{nonce}'; {directives}")) {
         response.headers_mut().insert(CONTENT_SECURITY_POLICY, policy);
     }
     response

@@ -1,11 +1,22 @@
 //! Gives a browser its cookies. Start at [`start`].
 //!
-//! 1. [`start`] puts a random verifier into a cookie, and sends its hash, the challenge, to the console.
-//! 2. The console returns to `callback` with a code. A manager redeems it only together with the verifier.
-//! 3. If the session may open other private links of the cluster, its siblings, the page `continue` loads an image from
-//!    each. That request is redirected from the sibling's `join`, which makes its own verifier, to this link's `grant`,
-//!    which has the session's cookie, and on to the sibling's `accept`, which sets the cookie there. Neither a page nor
-//!    a service worker can read the redirects of an image.
+//! Through a service worker, an application can read and forge every navigation to its link, and can repeat it outside
+//! the browser. So the secrets stay on the *sign-in host*, which has no application.
+//!
+//! | host | step | effect |
+//! |---|---|---|
+//! | link | `begin` | Shows a page with a frame. |
+//! | sign-in | `frame` | Keeps a random *verifier* in a cookie, and sends the whole window to `start` with its hash. |
+//! | sign-in | `start` | Keeps that hash in a cookie, if the browser attests that the frame has sent it. Goes to the console. |
+//! | sign-in | `callback` | Redeems the console's code with that cookie. Makes a *ticket*, which is useless without the verifier. |
+//! | link | `continue` | Loads an image from this link, and from the session's other private links, its *siblings*. |
+//! | each link | `join` | Keeps a verifier of its own in a cookie, and redirects the image to `grant`. |
+//! | sign-in | `grant` | Exchanges the ticket and its verifier for a code that is bound to the link's verifier. |
+//! | each link | `accept` | Sets the session's cookie. Neither a page nor a service worker can read an image's redirects. |
+//! | link | `finish` | Returns to the application. |
+//!
+//! The frame is needed once the domain is on the Public Suffix List. Browsers may then keep separate cookies for each
+//! link's pages, and `grant` gets only the one that was set below the same link.
 //!
 //! The edge keeps no state for any of this, so each step may reach another edge.
 
@@ -15,7 +26,7 @@ use std::time::Duration;
 use base_net::eviction::client_network;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use fleet_model::link::MAX_SESSION_SECONDS;
+use fleet_model::link::{MAX_SESSION_SECONDS, SIGN_IN_LABEL};
 use fleet_pki::link_token;
 use fleet_rpc::RedeemLinkCodeRequest;
 use http::request::Parts;
@@ -49,65 +60,84 @@ const FAILURE_DELAY: Duration = Duration::from_millis(250);
 /// Time to wait for a session that a manager has just created.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Redirects a navigation without a session to the console.
+/// Redirects a navigation without a session to the first step.
 pub(crate) fn start(destination: Destination<'_>, head: &Parts) -> Response<ResponseBody> {
-    let verifier = verifier_of(destination, &head.headers).map_or_else(random_secret, str::to_owned);
-    let host = destination.route.link.host.name();
-    let query =
-        encode_query(&[("host", host), ("challenge", &challenge_of(&verifier)), ("next", own_path(head))]);
-    let console_url = destination.site.settings.console_url.trim_end_matches('/');
-
-    let mut response = pages::redirect(format!("{console_url}/links/open?{query}"));
-    let jar = CookieJar {
-        site: destination.site,
-        max_age_seconds: MAX_SESSION_SECONDS.into(),
-        is_partitioned: false,
-    };
-    jar.set(response.headers_mut(), Cookie::Verifier, &verifier);
-    response
+    pages::redirect(step_url(&destination.route.link, "begin", &[("next", own_path(head))]))
 }
 
-/// Returns true if the session has got other links since the browser received its cookies.
-pub(crate) fn lacks_siblings(
+/// Returns the browser's ticket, if the session has got other links since the browser received its cookies.
+pub(crate) fn ticket_for_new_siblings<'a>(
     destination: Destination<'_>,
     session: &Session,
-    headers: &HeaderMap,
+    headers: &'a HeaderMap,
     now_ms: i64,
-) -> bool {
-    // Without the cookie, the browser could not remember the update either, and would be sent in circles.
-    let known: Vec<&str> = cookies::values(headers, destination.site, Cookie::Siblings).collect();
-    !known.is_empty()
-        && !siblings(destination, session, now_ms).is_empty()
-        && !known.contains(&siblings_digest(destination, session, now_ms).as_str())
+) -> Option<&'a str> {
+    let values = cookies::values(headers, destination.site, Cookie::Siblings);
+    let known: Vec<(&str, &str)> = values.filter_map(|value| value.split_once('.')).collect();
+    if known.is_empty() || siblings(destination, session, now_ms).is_empty() {
+        return None;
+    }
+
+    let digest = siblings_digest(destination, session, now_ms);
+    if known.iter().any(|(known_digest, _)| *known_digest == digest) {
+        return None;
+    }
+    known.into_iter().map(|(_, ticket)| ticket).find(|ticket| is_ticket_of(session, ticket))
 }
 
 /// Redirects a navigation to the page that fetches the siblings' cookies, and then returns to it.
-pub(crate) fn update_siblings(destination: Destination<'_>, head: &Parts) -> Response<ResponseBody> {
-    pages::redirect(step_url(&destination.route.link, "continue", &[("next", own_path(head))]))
+pub(crate) fn update_siblings(
+    destination: Destination<'_>,
+    head: &Parts,
+    session: &Session,
+    ticket: &str,
+    now_ms: i64,
+) -> Response<ResponseBody> {
+    let step = Step { destination, head, now_ms };
+    let mut response = step.redirect_to_continue(ticket, own_path(head));
+    // Otherwise, a browser whose images fail would be sent in circles.
+    step.remember_siblings(response.headers_mut(), session, ticket);
+    response
 }
 
-/// Handles a request below [`PATH_PREFIX`].
-pub(crate) async fn handle_step(
+/// Handles a request below [`PATH_PREFIX`] on a link's host.
+pub(crate) fn handle_on_link(
+    destination: Destination<'_>,
+    head: &Parts,
+    now_ms: i64,
+) -> Result<Response<ResponseBody>, Problem> {
+    let step = Step { destination, head, now_ms };
+    let response = match step.name()? {
+        "begin" => Some(step.begin()),
+        "continue" => step.continue_page(),
+        "join" => step.join(),
+        "accept" => step.accept(),
+        "finish" => step.finish(),
+        _ => return Err(Problem::NotFound),
+    };
+    response.ok_or(Problem::SignInFailed)
+}
+
+/// Handles a request to the sign-in host. `destination` is the link that its parameter `host` names.
+pub(crate) async fn handle_on_sign_in_host(
     visitor: &Visitor,
     destination: Destination<'_>,
     head: &Parts,
 ) -> Result<Response<ResponseBody>, Problem> {
-    if head.method != Method::GET {
-        return Err(Problem::Unsupported);
-    }
     let step = Step { destination, head, now_ms: visitor.state.now_ms() };
-
-    // A service worker sees the URL of a navigation, so only `callback` and `continue` may be one.
-    let is_navigation = text(&head.headers, "sec-fetch-mode") == Some("navigate");
-    match head.uri.path().strip_prefix(PATH_PREFIX) {
-        Some("callback") => step.callback(visitor).await,
-        Some("continue") => Ok(step.continue_page()),
-        Some("join" | "grant" | "accept") if is_navigation => Err(Problem::SignInFailed),
-        Some("join") => step.join().ok_or(Problem::SignInFailed),
-        Some("grant") => step.grant().ok_or(Problem::SignInFailed),
-        Some("accept") => step.accept().ok_or(Problem::SignInFailed),
+    match step.name()? {
+        "frame" => Ok(step.frame()),
+        "start" => Ok(step.start()),
+        "callback" => step.callback(visitor).await,
+        "grant" => step.grant().ok_or(Problem::SignInFailed),
         _ => Err(Problem::NotFound),
     }
+}
+
+/// Returns a parameter of the request's query.
+pub(crate) fn parameter(head: &Parts, name: &str) -> Option<String> {
+    let mut pairs = form_urlencoded::parse(head.uri.query()?.as_bytes());
+    pairs.find(|(key, _)| *key == name).map(|(_, value)| value.into_owned())
 }
 
 struct Step<'a> {
@@ -117,13 +147,50 @@ struct Step<'a> {
 }
 
 impl Step<'_> {
+    fn begin(&self) -> Response<ResponseBody> {
+        // The browser's history can lead here again.
+        self.finish().unwrap_or_else(|| {
+            let frame_url = self.sign_in_url("frame", &[("next", &self.next())]);
+            pages::with_frame(self.destination.site, &frame_url, &random_secret())
+        })
+    }
+
+    fn frame(&self) -> Response<ResponseBody> {
+        self.with_verifier(|challenge| {
+            let start_url = self.sign_in_url("start", &[("challenge", challenge), ("next", &self.next())]);
+            pages::frame(&self.link().url, &start_url, &random_secret())
+        })
+    }
+
+    fn start(&self) -> Response<ResponseBody> {
+        // Only the frame is of the same origin. Any other page could send the hash of a verifier that it knows. The
+        // refusal is a redirect, so that a reload cannot repeat the request in the name of this origin.
+        let is_from_frame = self.header("sec-fetch-site") == Some("same-origin");
+        let link = self.link();
+        let Some(pending) = self.secret_parameter("challenge").filter(|_| is_from_frame) else {
+            return pages::redirect(step_url(link, "finish", &[]));
+        };
+
+        let query = encode_query(&[
+            ("host", link.host.name()),
+            ("challenge", &challenge_of(&pending)),
+            ("next", &self.next()),
+        ]);
+        let site = self.destination.site;
+        let console_url = site.settings.console_url.trim_end_matches('/');
+        let mut response = pages::redirect(format!("{console_url}/links/open?{query}"));
+        let jar = CookieJar { site, max_age_seconds: MAX_SESSION_SECONDS.into(), is_partitioned: false };
+        jar.set(response.headers_mut(), Cookie::Pending(&link.label), &pending);
+        response
+    }
+
     async fn callback(&self, visitor: &Visitor) -> Result<Response<ResponseBody>, Problem> {
-        let link = &self.destination.route.link;
-        let verifier = verifier_of(self.destination, &self.head.headers).ok_or(Problem::SignInFailed)?;
+        let link = self.link();
+        let pending = self.secrets(Cookie::Pending(&link.label)).next().ok_or(Problem::SignInFailed)?;
         let request = RedeemLinkCodeRequest {
-            code: self.parameter("code").ok_or(Problem::SignInFailed)?,
+            code: parameter(self.head, "code").ok_or(Problem::SignInFailed)?,
             host: link.host.name().to_owned(),
-            verifier: verifier.to_owned(),
+            verifier: pending.to_owned(),
         };
         let redeemed = tokio::time::timeout(REDEEM_TIMEOUT, redeem(visitor, link, request)).await;
         let session_id = redeemed.map_err(|_| Problem::SignInUnavailable)??;
@@ -131,115 +198,142 @@ impl Step<'_> {
         let find = |table: &Table| table.clusters.get(&*link.cluster.id)?.sessions.get(&session_id).cloned();
         let session: Option<Arc<Session>> = visitor.state.wait_for_table(SESSION_TIMEOUT, find).await;
         let session = session.ok_or(Problem::SignInUnavailable)?;
-        if !session.may_open(link, self.now_ms) {
-            return Err(Problem::SignInFailed);
-        }
-
-        // The redirect also takes the code out of the address bar.
-        let next = self.next();
-        let mut response =
-            pages::redirect(match siblings(self.destination, &session, self.now_ms).is_empty() {
-                true => format!("{}{next}", link.url),
-                false => step_url(link, "continue", &[("next", &next)]),
-            });
-        self.set_session(response.headers_mut(), &session, false);
-        Ok(response)
+        Ok(self.redirect_to_continue(&ticket_for(&session, pending), &self.next()))
     }
 
-    fn continue_page(&self) -> Response<ResponseBody> {
-        let link = &self.destination.route.link;
-        let next_url = format!("{}{}", link.url, self.next());
-        let Some(session) = cookie_session(self.destination, &self.head.headers, self.now_ms) else {
-            return pages::redirect(next_url);
-        };
-
-        let join_url = |sibling: &Link| step_url(sibling, "join", &[("from", &link.label)]);
-        let images =
-            Vec::from_iter(siblings(self.destination, session, self.now_ms).into_iter().map(join_url));
-        let mut response = pages::signing_in(self.destination.site, &images, &next_url, &random_secret());
-        let digest = siblings_digest(self.destination, session, self.now_ms);
-        self.session_jar(session, false).set(response.headers_mut(), Cookie::Siblings, &digest);
-        response
+    fn redirect_to_continue(&self, ticket: &str, next: &str) -> Response<ResponseBody> {
+        pages::redirect(step_url(self.link(), "continue", &[("ticket", ticket), ("next", next)]))
     }
 
-    /// Runs on the sibling's host.
+    fn continue_page(&self) -> Option<Response<ResponseBody>> {
+        let (ticket, session) = self.ticket()?;
+        let mut links = siblings(self.destination, session, self.now_ms);
+        links.insert(0, self.link());
+
+        let images: Vec<String> =
+            links.into_iter().map(|link| step_url(link, "join", &[("ticket", &ticket)])).collect();
+        let finish_url = step_url(self.link(), "finish", &[("next", &self.next())]);
+        Some(pages::with_images(self.destination.site, &images, &finish_url, &random_secret()))
+    }
+
     fn join(&self) -> Option<Response<ResponseBody>> {
-        let Destination { site, cluster, route } = self.destination;
-        let source = cluster.find(&self.parameter("from")?)?;
-        let verifier =
-            verifier_of(self.destination, &self.head.headers).map_or_else(random_secret, str::to_owned);
-
-        let challenge = challenge_of(&verifier);
-        let grant_url =
-            step_url(&source.link, "grant", &[("to", &route.link.label), ("challenge", &challenge)]);
-        let mut response = pages::redirect(grant_url);
-        let jar = CookieJar {
-            site,
-            max_age_seconds: MAX_SESSION_SECONDS.into(),
-            is_partitioned: self.is_cross_site(),
-        };
-        jar.set(response.headers_mut(), Cookie::Verifier, &verifier);
-        Some(response)
+        let (ticket, _) = self.ticket()?;
+        Some(self.with_verifier(|challenge| {
+            pages::redirect(self.sign_in_url("grant", &[("ticket", &ticket), ("challenge", challenge)]))
+        }))
     }
 
-    /// Runs on the host that has the session's cookie.
     fn grant(&self) -> Option<Response<ResponseBody>> {
-        let session = cookie_session(self.destination, &self.head.headers, self.now_ms)?;
-        let sibling = &self.destination.cluster.find(&self.parameter("to")?)?.link;
-        let challenge = self.parameter("challenge").filter(|challenge| is_secret(challenge))?;
-        if !session.may_open(sibling, self.now_ms) {
+        // The application could read the code in a navigation, also in that of an embedded object. The destination is
+        // `empty` if a service worker has passed an image's request on.
+        let is_image = self.header("sec-fetch-mode") == Some("no-cors")
+            && matches!(self.header("sec-fetch-dest"), Some("image" | "empty"));
+        let (ticket, session) = self.ticket()?;
+        let is_for_this_browser = self
+            .secrets(Cookie::Verifier)
+            .any(|verifier| ticket.starts_with(&binding_of(&challenge_of(verifier))));
+        if !is_image || !is_for_this_browser {
             return None;
         }
 
-        let code = link_token::link_token(&session.id, &session.key, &grant_subject(sibling, &challenge));
-        Some(pages::redirect(step_url(sibling, "accept", &[("code", &code)])))
+        let subject = grant_subject(self.link(), &self.secret_parameter("challenge")?);
+        let code = link_token::link_token(&session.id, &session.key, &subject);
+        Some(pages::redirect(step_url(self.link(), "accept", &[("ticket", &ticket), ("code", &code)])))
     }
 
-    /// Runs on the sibling's host.
     fn accept(&self) -> Option<Response<ResponseBody>> {
-        let Destination { site, cluster, route } = self.destination;
-        let code = self.parameter("code")?;
-        let session = cluster.sessions.get(link_token::session_of(&code)?)?;
-        let is_for_this_browser =
-            cookies::values(&self.head.headers, site, Cookie::Verifier).any(|verifier| {
-                link_token::verify_link_token(
-                    &code,
-                    &session.key,
-                    &grant_subject(&route.link, &challenge_of(verifier)),
-                )
-            });
-        if !is_for_this_browser || !session.may_open(&route.link, self.now_ms) {
+        let link = self.link();
+        let (ticket, session) = self.ticket()?;
+        let code = parameter(self.head, "code")?;
+        let is_for_this_browser = self.secrets(Cookie::Verifier).any(|verifier| {
+            link_token::verify_link_token(&code, &session.key, &grant_subject(link, &challenge_of(verifier)))
+        });
+        if !is_for_this_browser {
             return None;
         }
 
         let mut response = pages::empty(StatusCode::NO_CONTENT);
-        self.set_session(response.headers_mut(), session, self.is_cross_site());
+        let token = link_token::link_token(&session.id, &session.key, &link.id);
+        self.session_jar(session).set(response.headers_mut(), Cookie::Session, &token);
+        self.remember_siblings(response.headers_mut(), session, &ticket);
         Some(response)
     }
 
-    fn set_session(&self, headers: &mut HeaderMap, session: &Session, is_partitioned: bool) {
-        let token = link_token::link_token(&session.id, &session.key, &self.destination.route.link.id);
-        let jar = self.session_jar(session, is_partitioned);
-        jar.set(headers, Cookie::Session, &token);
-        jar.set(headers, Cookie::Siblings, &siblings_digest(self.destination, session, self.now_ms));
+    /// Returns `None` for a browser without the cookie, which the application's address would send in circles.
+    fn finish(&self) -> Option<Response<ResponseBody>> {
+        cookie_session(self.destination, &self.head.headers, self.now_ms)?;
+        Some(pages::redirect(format!("{}{}", self.link().url, self.next())))
     }
 
-    fn session_jar(&self, session: &Session, is_partitioned: bool) -> CookieJar<'_> {
-        let max_age_seconds = session.expires_at_ms.saturating_sub(self.now_ms) / 1000 + 1;
-        CookieJar { site: self.destination.site, max_age_seconds, is_partitioned }
+    /// Calls `respond` with the hash of this host's verifier, and adds the verifier's cookie to the response.
+    fn with_verifier(&self, respond: impl FnOnce(&str) -> Response<ResponseBody>) -> Response<ResponseBody> {
+        // It is reused, so that several tabs can sign in at once, and earlier tickets stay valid.
+        let verifier = self.secrets(Cookie::Verifier).next().map_or_else(random_secret, str::to_owned);
+        let mut response = respond(&challenge_of(&verifier));
+
+        // A link's own image comes back by way of the sign-in host, which may be another site.
+        let jar = CookieJar {
+            site: self.destination.site,
+            max_age_seconds: MAX_SESSION_SECONDS.into(),
+            is_partitioned: self.header("sec-fetch-site") != Some("same-site"),
+        };
+        jar.set(response.headers_mut(), Cookie::Verifier, &verifier);
+        response
     }
 
-    fn is_cross_site(&self) -> bool {
-        text(&self.head.headers, "sec-fetch-site") == Some("cross-site")
+    fn remember_siblings(&self, headers: &mut HeaderMap, session: &Session, ticket: &str) {
+        let digest = siblings_digest(self.destination, session, self.now_ms);
+        self.session_jar(session).set(headers, Cookie::Siblings, &format!("{digest}.{ticket}"));
     }
 
-    fn parameter(&self, name: &str) -> Option<String> {
-        let mut pairs = form_urlencoded::parse(self.head.uri.query()?.as_bytes());
-        pairs.find(|(key, _)| *key == name).map(|(_, value)| value.into_owned())
+    fn session_jar(&self, session: &Session) -> CookieJar<'_> {
+        CookieJar {
+            site: self.destination.site,
+            max_age_seconds: session.expires_at_ms.saturating_sub(self.now_ms) / 1000 + 1,
+            is_partitioned: self.header("sec-fetch-site") == Some("cross-site"),
+        }
+    }
+
+    /// Returns the request's ticket and its session, if that may open the link.
+    fn ticket(&self) -> Option<(String, &Session)> {
+        let ticket = parameter(self.head, "ticket")?;
+        let session_id = link_token::session_of(ticket.get(SECRET_CHARS..)?)?;
+        let session: &Session = self.destination.cluster.sessions.get(session_id)?;
+        let is_valid = is_ticket_of(session, &ticket) && session.may_open(self.link(), self.now_ms);
+        is_valid.then_some((ticket, session))
+    }
+
+    fn sign_in_url(&self, step: &str, parameters: &[(&str, &str)]) -> String {
+        let origin = self.destination.site.origin.url(SIGN_IN_LABEL);
+        format!("{origin}{PATH_PREFIX}{step}?host={}&{}", self.link().host.name(), encode_query(parameters))
+    }
+
+    fn name(&self) -> Result<&str, Problem> {
+        if self.head.method != Method::GET {
+            return Err(Problem::Unsupported);
+        }
+        self.head.uri.path().strip_prefix(PATH_PREFIX).ok_or(Problem::NotFound)
+    }
+
+    fn link(&self) -> &Link {
+        &self.destination.route.link
+    }
+
+    fn header(&self, name: &str) -> Option<&str> {
+        text(&self.head.headers, name)
+    }
+
+    /// Returns the well-formed values of a cookie.
+    fn secrets(&self, cookie: Cookie<'_>) -> impl Iterator<Item = &str> {
+        cookies::values(&self.head.headers, self.destination.site, cookie).filter(|value| is_secret(value))
+    }
+
+    fn secret_parameter(&self, name: &str) -> Option<String> {
+        parameter(self.head, name).filter(|value| is_secret(value))
     }
 
     fn next(&self) -> String {
-        local_path(&self.parameter("next").unwrap_or_default()).to_owned()
+        local_path(&parameter(self.head, "next").unwrap_or_default()).to_owned()
     }
 }
 
@@ -295,9 +389,26 @@ fn grant_subject(link: &Link, challenge: &str) -> String {
     format!("grant {} {challenge}", link.id)
 }
 
-/// Returns the browser's verifier. It is reused, so that several tabs can sign in at once.
-fn verifier_of<'a>(destination: Destination<'_>, headers: &'a HeaderMap) -> Option<&'a str> {
-    cookies::values(headers, destination.site, Cookie::Verifier).find(|verifier| is_secret(verifier))
+/// Returns a binding to the verifier with the hash `pending`, followed by the session's signature of it.
+fn ticket_for(session: &Session, pending: &str) -> String {
+    let binding = binding_of(pending);
+    format!("{binding}{}", link_token::link_token(&session.id, &session.key, &ticket_subject(&binding)))
+}
+
+fn is_ticket_of(session: &Session, ticket: &str) -> bool {
+    ticket.split_at_checked(SECRET_CHARS).is_some_and(|(binding, signature)| {
+        link_token::verify_link_token(signature, &session.key, &ticket_subject(binding))
+    })
+}
+
+fn ticket_subject(binding: &str) -> String {
+    format!("ticket {binding}")
+}
+
+/// Applications can read a binding. It differs from the console's challenge, with which they could sign the browser in
+/// to an account of their own.
+fn binding_of(pending: &str) -> String {
+    challenge_of(&format!("binding {pending}"))
 }
 
 fn challenge_of(verifier: &str) -> String {
@@ -353,7 +464,7 @@ mod tests {
             "@evil.example",
             ".evil.example",
             "/a\r\nSet-Cookie: x=y",
-            "/.roadstead/grant?to=api",
+            "/.roadstead/begin",
             &too_long,
         ] {
             assert_eq!(local_path(other), "/", "{other:.40}");

@@ -29,10 +29,16 @@ impl Shop<'_> {
     async fn code(&self, caller: &TestCredentials, url: &str) -> String {
         let next = "/cart?item=1&code=2";
         let callback = self.start_sign_in(caller, url, next).await.expect_status(201).text("url");
-        let query = callback.strip_prefix(&format!("{url}/.roadstead/callback?")).unwrap();
+
+        // The code must not go to a host with an application.
+        let (_, domain) = url.split_once('.').unwrap();
+        let query = callback.strip_prefix(&format!("https://sign-in.{domain}/.roadstead/callback?")).unwrap();
         let pairs: Vec<(String, String)> =
             url::form_urlencoded::parse(query.as_bytes()).into_owned().collect();
-        assert_eq!(pairs[1..], [("next".to_owned(), next.to_owned())]);
+        assert_eq!(
+            pairs[1..],
+            [("host".to_owned(), host_of(url).to_owned()), ("next".to_owned(), next.to_owned())]
+        );
         pairs[0].1.clone()
     }
 

@@ -15,7 +15,7 @@ export function sessionRequest({ search, hash }: { search: string; hash: string 
   const challenge = parameters.get("challenge");
   if (!host || !challenge) return undefined;
 
-  // The edge never sees the fragment of the link's URL. The browser has carried it through the redirect.
+  // The edge never sees the fragment of the link's URL. The browser has carried it through the sign-in.
   const path = parameters.get("next") ?? "/";
   const keepsFragment = /^#[!-~]+$/.test(hash) && path.length + hash.length <= MAX_NEXT_LENGTH;
   return { host, challenge, next: keepsFragment ? `${path}${hash}` : path };
