@@ -194,6 +194,23 @@ async fn a_host_header_is_sent_and_mapped_back() {
 }
 
 #[tokio::test]
+async fn a_redirect_leads_to_the_clusters_other_link_but_not_to_another_clusters() {
+    let lab = Lab::start().await;
+    lab.change_table(|table| {
+        table.clusters[0].links[0].host_header = "www.shop.example".to_owned();
+        table.clusters[1].links[0].host_header = "login.example".to_owned();
+    })
+    .await;
+    for (location, expected) in [
+        ("https://www.shop.example/cart", "https://web--shop.apps.example.net/cart"),
+        ("https://login.example/", "https://login.example/"),
+    ] {
+        let reply = lab.get(&url(SITE, "/"), &[("x-respond", &format!("location: {location}"))]).await;
+        assert_eq!(reply.header("location"), [expected]);
+    }
+}
+
+#[tokio::test]
 async fn a_load_balancer_names_the_visitor() {
     let lab = Lab::start_with(LabOptions { has_load_balancer: true, ..LabOptions::default() }).await;
     let mut stream = lab.tcp().await;

@@ -105,7 +105,7 @@ pub(crate) async fn forward(
     let (mut head, body) = response.into_parts();
     head.version = Version::HTTP_11;
     head.extensions.clear();
-    response_headers::rewrite(&mut head.headers, destination.site, link, audience);
+    response_headers::rewrite(&mut head.headers, destination, audience);
     exchange.bill(head.headers.iter().map(|(name, value)| name.as_str().len() + value.len()).sum());
     if is_switching {
         add_upgrade(&mut head.headers);

@@ -1,11 +1,11 @@
-//! Rewrites a response's headers for the visitor. They must not affect other links, lead to the host that the
-//! application believes to be, or let a cache hand private content to others.
+//! Rewrites a response's headers for the visitor. They must not affect other links, lead to a host that one of
+//! the cluster's applications believes to be, or let a cache hand private content to others.
 
 use http::header::{ALT_SVC, CACHE_CONTROL, CONTENT_LOCATION, LOCATION, REFRESH, SET_COOKIE, VARY};
 use http::{HeaderMap, HeaderName, HeaderValue};
 
 use crate::proxy::request_headers::{list_items, remove_hop_by_hop, remove_where};
-use crate::table::{Admission, Link, Site};
+use crate::table::{Admission, Destination, Link, Site};
 use crate::visitors::cookies::{self, strip_prefix_in_any_case};
 
 static CLEAR_SITE_DATA: HeaderName = HeaderName::from_static("clear-site-data");
@@ -45,18 +45,31 @@ struct LinkNames<'a> {
     domain: &'a str,
     host: &'a str,
     application_host: &'a str,
+    /// The port in the link's `Host` header.
+    application_port: Option<u16>,
 }
 
-pub(crate) fn rewrite(headers: &mut HeaderMap, site: &Site, link: &Link, audience: Audience) {
-    let names = LinkNames {
-        url: &link.url,
-        domain: site.origin.domain(),
-        host: link.host.name(),
-        application_host: link.application_host.name(),
-    };
+impl<'a> LinkNames<'a> {
+    fn of(site: &'a Site, link: &'a Link) -> LinkNames<'a> {
+        LinkNames {
+            url: &link.url,
+            domain: site.origin.domain(),
+            host: link.host.name(),
+            application_host: link.application_host.name(),
+            application_port: link.application_host.authority.port_u16(),
+        }
+    }
+}
+
+pub(crate) fn rewrite(headers: &mut HeaderMap, destination: Destination<'_>, audience: Audience) {
+    let Destination { site, cluster, route } = destination;
     remove_hop_by_hop(headers);
-    protect_neighbors(headers, &names);
-    map_redirects(headers, &names);
+    protect_neighbors(headers, &LinkNames::of(site, &route.link));
+    if [LOCATION, CONTENT_LOCATION, REFRESH].into_iter().any(|name| headers.contains_key(name)) {
+        let routes = std::iter::once(route).chain(&cluster.routes);
+        let links: Vec<LinkNames<'_>> = routes.map(|route| LinkNames::of(site, &route.link)).collect();
+        map_redirects(headers, &links);
+    }
 
     // A browser has one cache for all pages of a site. Without `Vary`, another cluster's page could load from it what
     // the edge would refuse.
@@ -133,10 +146,11 @@ fn is_within(host: &str, domain: &[u8]) -> bool {
     suffix.eq_ignore_ascii_case(domain) && (labels.is_empty() || labels.ends_with(b"."))
 }
 
-fn map_redirects(headers: &mut HeaderMap, names: &LinkNames<'_>) {
+/// `links` are the cluster's links, beginning with the one that responds.
+fn map_redirects(headers: &mut HeaderMap, links: &[LinkNames<'_>]) {
     for name in [LOCATION, CONTENT_LOCATION] {
         replace_each(headers, name, |value| {
-            Some(map_url(value.as_bytes(), 0, names).unwrap_or_else(|| value.clone()))
+            Some(map_url(value.as_bytes(), 0, links).unwrap_or_else(|| value.clone()))
         });
     }
 
@@ -145,28 +159,29 @@ fn map_redirects(headers: &mut HeaderMap, names: &LinkNames<'_>) {
         let bytes = value.as_bytes();
         let equals = bytes.iter().position(|byte| *byte == b'=').unwrap_or(bytes.len());
         let start = (equals..bytes.len()).find(|index| !b"= '\"".contains(&bytes[*index]));
-        Some(start.and_then(|start| map_url(bytes, start, names)).unwrap_or_else(|| value.clone()))
+        Some(start.and_then(|start| map_url(bytes, start, links)).unwrap_or_else(|| value.clone()))
     });
 }
 
-/// If the URL at `start` names the application's host or the link's, with any scheme and port, returns `value` with the
-/// link's origin in its place. An application behind a proxy often gets the scheme and the port wrong.
-fn map_url(value: &[u8], start: usize, names: &LinkNames<'_>) -> Option<HeaderValue> {
+/// If the URL at `start` names the host of a link or of its application, returns `value` with that link's origin in its
+/// place. An application behind a proxy often gets the scheme and the port wrong, so the port only chooses among links
+/// with the same name.
+fn map_url(value: &[u8], start: usize, links: &[LinkNames<'_>]) -> Option<HeaderValue> {
     let (before, url) = value.split_at_checked(start)?;
     let rest =
         ["https://", "http://", "//"].into_iter().find_map(|scheme| strip_prefix_in_any_case(url, scheme))?;
     let end = rest.iter().position(|byte| b"/\\?#'\"".contains(byte)).unwrap_or(rest.len());
     let (authority, path) = rest.split_at(end);
 
-    let is_named = |host: &str| match strip_prefix_in_any_case(authority, host) {
-        Some([]) => true,
-        Some([b':', port @ ..]) => port.iter().all(u8::is_ascii_digit),
-        _ => false,
-    };
-    if !is_named(names.application_host) && !is_named(names.host) {
-        return None;
-    }
-    HeaderValue::try_from([before, names.url.as_bytes(), path].concat()).ok()
+    let authority = str::from_utf8(authority).ok()?;
+    let (host, port) = authority.split_once(':').unwrap_or((authority, ""));
+    let port: Option<u16> = if port.is_empty() { None } else { Some(port.parse().ok()?) };
+
+    let named = links.iter().filter(|link| {
+        link.application_host.eq_ignore_ascii_case(host) || link.host.eq_ignore_ascii_case(host)
+    });
+    let link = named.min_by_key(|link| link.application_port != port)?;
+    HeaderValue::try_from([before, link.url.as_bytes(), path].concat()).ok()
 }
 
 /// Forbids shared caches to store the response. The browser's own cache still may.
@@ -195,6 +210,7 @@ mod tests {
         domain: "apps.example.net",
         host: "web--fork.apps.example.net",
         application_host: "www.shop.example",
+        application_port: None,
     };
 
     /// Returns the values of `name` after `rewrite`, joined by `|`.
@@ -263,7 +279,7 @@ mod tests {
             ("content-location", "https://www.shop.example/a", "LINK/a"),
             ("refresh", "5; url='https://www.shop.example/a'", "5; url='LINK/a'"),
         ] {
-            let actual = rewritten(name, value, |headers| map_redirects(headers, &NAMES));
+            let actual = rewritten(name, value, |headers| map_redirects(headers, &[NAMES]));
             assert_eq!(actual, expected.replace("LINK", NAMES.url));
         }
         for (name, value) in [
@@ -273,7 +289,25 @@ mod tests {
             ("location", "https://login.example/?back=https://www.shop.example/"),
             ("refresh", "5"),
         ] {
-            assert_eq!(rewritten(name, value, |headers| map_redirects(headers, &NAMES)), value);
+            assert_eq!(rewritten(name, value, |headers| map_redirects(headers, &[NAMES])), value);
+        }
+    }
+
+    #[test]
+    fn the_port_and_then_the_responding_link_decide_among_links_with_one_name() {
+        let links = [
+            NAMES,
+            LinkNames { url: "https://copy", ..NAMES },
+            LinkNames { url: "https://admin", application_port: Some(8443), ..NAMES },
+            LinkNames { url: "https://api", application_host: "api.shop.example", ..NAMES },
+        ];
+        for (value, expected) in [
+            ("https://www.shop.example", NAMES.url),
+            ("https://www.shop.example:8080", NAMES.url),
+            ("https://www.shop.example:8443/a", "https://admin/a"),
+            ("http://API.shop.example:8080/a", "https://api/a"),
+        ] {
+            assert_eq!(rewritten("location", value, |headers| map_redirects(headers, &links)), expected);
         }
     }
 
