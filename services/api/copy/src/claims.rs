@@ -55,7 +55,8 @@ pub mod snapshot_source {
     /// Returns the size of a new volume that needs `needed_bytes`, and gets the data of one with `granted_bytes`.
     ///
     /// A provider has granted the earlier size, so it meets that provider's minimum and shows its unit. Clouds allocate
-    /// whole GiB, and the provider `local` whole MiB. The planner and the provisioner both round, so a preview is exact.
+    /// whole GiB, and the provider `local` whole MiB. The planner and the provisioner both round, so a preview is
+    /// exact.
     pub fn new_volume_bytes(granted_bytes: u64, needed_bytes: u64) -> u64 {
         if needed_bytes <= granted_bytes {
             return granted_bytes;

@@ -27,7 +27,8 @@ pub struct CustomWork {
     pub(crate) switch: SuspendSwitch,
 }
 
-/// The resources of Argo Workflows, JobSet, Kubeflow, KubeRay, Tekton, KEDA, CloudNativePG, the Spark operator and Velero.
+/// The resources of Argo Workflows, JobSet, Kubeflow, KubeRay, Tekton, KEDA, CloudNativePG, the Spark operator and
+/// Velero.
 pub const CUSTOM_WORK: &[CustomWork] = &[
     job("argoproj.io/v1alpha1", "Workflow", "workflows", SUSPEND),
     job("jobset.x-k8s.io/v1alpha2", "JobSet", "jobsets", SUSPEND),
@@ -108,8 +109,8 @@ impl CustomWork {
 
 /// Returns true for a RayJob that KubeRay has found invalid because it was suspended.
 ///
-/// KubeRay suspends only a job that shuts down its own Ray cluster. It runs no other suspended job either, but gives it a
-/// final status, which must be removed before the job can run.
+/// KubeRay suspends only a job that shuts down its own Ray cluster. It runs no other suspended job either, but gives it
+/// a final status, which must be removed before the job can run.
 pub(crate) fn has_refused_suspension(work: &Document) -> bool {
     work.kind() == "RayJob"
         && work.get_str(RAY_STATE) == Some("ValidationFailed")

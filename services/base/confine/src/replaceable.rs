@@ -6,11 +6,12 @@ use std::path::{Path, PathBuf};
 /// Linux follows no more symbolic links in one path.
 const MAX_LINKS: usize = 40;
 
-/// Returns the directories to list in [`crate::AllowedPaths::read`] for a file, such as a certificate, that is replaced by
-/// a rename or by changing a symbolic link. `file` is absolute.
+/// Returns the directories to list in [`crate::AllowedPaths::read`] for a file, such as a certificate, that is replaced
+/// by a rename or by changing a symbolic link. `file` is absolute.
 ///
-/// They are the directory of the file and of each link to it. If a link leads to a directory beside itself, as `current`
-/// or the `..data` of a Kubernetes volume does, its next target will be there too, so the directory of both is included.
+/// They are the directory of the file and of each link to it. If a link leads to a directory beside itself, as
+/// `current` or the `..data` of a Kubernetes volume does, its next target will be there too, so the directory of both
+/// is included.
 pub fn directories_of_replaceable_file(file: &Path) -> Vec<PathBuf> {
     let mut directories = Vec::new();
     let mut path = file.to_owned();

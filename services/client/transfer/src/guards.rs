@@ -1,8 +1,8 @@
 //! Builds the admission policies that keep a loaded copy from deleting what its source uses.
 //!
-//! Only Roadstead knows [`RETAINED_ANNOTATION`]. In any other cluster, a manifest with the policy `Delete` would undo the
-//! protection. A *guard* is a policy or a binding that prevents this for one API group. The validating one denies the
-//! change. The mutating one, where the target has that API, undoes it first, so that the manifest still applies.
+//! Only Roadstead knows [`RETAINED_ANNOTATION`]. In any other cluster, a manifest with the policy `Delete` would undo
+//! the protection. A *guard* is a policy or a binding that prevents this for one API group. The validating one denies
+//! the change. The mutating one, where the target has that API, undoes it first, so that the manifest still applies.
 
 use std::collections::BTreeMap;
 
@@ -28,8 +28,8 @@ pub(crate) fn is_guard(object: &Value) -> bool {
 /// Returns the guards for the retained ones among `objects`, as far as the target serves them.
 ///
 /// # Errors
-/// Fails if the target cannot guard an object that has a manifest. Leaving that object out would be no safer, because its
-/// manifest would create it.
+/// Fails if the target cannot guard an object that has a manifest. Leaving that object out would be no safer, because
+/// its manifest would create it.
 pub(crate) fn guards_for<'a>(
     objects: impl Iterator<Item = &'a Value>,
     target: &TargetFacts,

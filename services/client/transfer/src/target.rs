@@ -20,7 +20,8 @@ pub struct TargetFacts {
     pub(crate) kinds: HashSet<(String, String)>,
     pub(crate) storage_classes: Vec<Value>,
     pub(crate) csi_drivers: Vec<String>,
-    /// Its objects of the source's kinds, its admission policies, and those that decide whether pods and webhooks start.
+    /// Its objects of the source's kinds, its admission policies, and those that decide whether pods and webhooks
+    /// start.
     pub(crate) existing: HashMap<ObjectKey, Value>,
 }
 

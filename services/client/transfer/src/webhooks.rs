@@ -108,8 +108,8 @@ impl<'a> WebhookIndex<'a> {
         Some(candidates.filter(|workload| selects(&spec["selector"], pod_labels(workload))).collect())
     }
 
-    /// Returns the IDs of the webhooks and policies that admit each workload's pods, or the pods that it may create. Other
-    /// workloads are left out.
+    /// Returns the IDs of the webhooks and policies that admit each workload's pods, or the pods that it may create.
+    /// Other workloads are left out.
     pub(crate) fn webhooks_by_workload(&self, target: &TargetFacts) -> HashMap<ObjectKey, Vec<String>> {
         // An operator may be the one to create a server that the plan lacks, so it cannot wait for that webhook.
         let mut checks: Vec<(PodCheck, bool)> = Vec::new();

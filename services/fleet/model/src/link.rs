@@ -145,7 +145,8 @@ pub struct CreateLink {
     /// Let anyone open the link without signing in. Requires admin rights on the whole cluster.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub public: bool,
-    /// Email addresses, or `sso:NAME` for people who use single sign-on. Someone who is no member is invited as a guest.
+    /// Email addresses, or `sso:NAME` for people who use single sign-on. Someone who is no member is invited as a
+    /// guest.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(max_items = 100)]
     pub shared_with: Vec<String>,

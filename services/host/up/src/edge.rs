@@ -94,8 +94,8 @@ impl EdgeAddresses {
     }
 }
 
-/// Returns the IP address on which the edge listens for nodes, and the one that they connect to. Every node that reaches
-/// the gateway reaches it.
+/// Returns the IP address on which the edge listens for nodes, and the one that they connect to. Every node that
+/// reaches the gateway reaches it.
 fn node_ips(options: &UpArgs, network: Option<&NodeNetwork>) -> (IpAddr, IpAddr) {
     if let Some(external) = external_address(options) {
         return (options.gateway.ip(), external.ip());

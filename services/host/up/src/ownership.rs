@@ -28,8 +28,8 @@ pub(super) fn check(layout: &DataDirLayout) -> Result<()> {
     Ok(())
 }
 
-/// Gives root the data of the cells, the gateway and the edge, if an ordinary user has run them before. They drop the capability
-/// to change the mode of another user's files.
+/// Gives root the data of the cells, the gateway and the edge, if an ordinary user has run them before. They drop the
+/// capability to change the mode of another user's files.
 pub(super) fn take_over(layout: &DataDirLayout) -> Result<()> {
     if !geteuid().is_root()
         || !layout.fleet_record().exists()

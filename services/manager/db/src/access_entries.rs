@@ -197,8 +197,8 @@ pub(crate) async fn end_member_entries(
     end_entries(tx, organization, &principals, ended).await
 }
 
-/// Deletes entries of `principals` in all clusters of the organization, including those that can be recovered. Those who
-/// leave also lose their access to links. The caller holds the organization's lock.
+/// Deletes entries of `principals` in all clusters of the organization, including those that can be recovered. Those
+/// who leave also lose their access to links. The caller holds the organization's lock.
 pub(crate) async fn end_entries(
     tx: &mut DbTransaction,
     organization: OrgId,

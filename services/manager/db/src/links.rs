@@ -322,8 +322,8 @@ async fn insert_share(
     tx.run(insert.bind(link).bind(principal).bind(organization).bind(now)).await.map(drop)
 }
 
-/// Gives a new fork private copies of its source's links, but only of the first `max_count` by name. A fork is also a way
-/// to get lost data back, so the limit on links must not refuse it.
+/// Gives a new fork private copies of its source's links, but only of the first `max_count` by name. A fork is also a
+/// way to get lost data back, so the limit on links must not refuse it.
 pub(crate) async fn copy_links(
     tx: &mut DbTransaction,
     origin: &ForkOrigin,

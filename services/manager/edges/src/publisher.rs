@@ -32,8 +32,8 @@ const TICK_INTERVAL: Duration = Duration::from_millis(500);
 /// Clusters that are read at the same time, each for another queue. It leaves most connections to other work.
 const MAX_CONCURRENT_READS: usize = 4;
 
-/// The periodic check reads this many clusters per tick, which takes 17 minutes for 10,000 of them. It finds the changes
-/// that no row announces, such as the end of a time limit.
+/// The periodic check reads this many clusters per tick, which takes 17 minutes for 10,000 of them. It finds the
+/// changes that no row announces, such as the end of a time limit.
 const CHECKED_PER_TICK: usize = 5;
 
 /// Minimum time between the starts of two periodic checks.

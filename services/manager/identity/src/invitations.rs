@@ -24,8 +24,8 @@ pub struct InvitationRequest<'a> {
     pub link: Option<&'a Slug>,
 }
 
-/// Sends and stores an invitation, which replaces an earlier one. Returns its ID, and the member. The member has the code
-/// if the caller must deliver it.
+/// Sends and stores an invitation, which replaces an earlier one. Returns its ID, and the member. The member has the
+/// code if the caller must deliver it.
 ///
 /// # Errors
 /// `Conflict` if the person is a member or a quota is used up, `RateLimited`, or `Unavailable` if the mail was refused.

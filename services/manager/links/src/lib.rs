@@ -1,7 +1,7 @@
 //! Links in the manager: who may create and open them, their sharing with guests, and their sessions.
 //!
-//! Start reading at [`rights`], which decides everything about a caller. [`links`] changes links, [`sessions`] lets people
-//! and scripts in, and [`routes`] derives from the stored rows what edges may serve, and to whom.
+//! Start reading at [`rights`], which decides everything about a caller. [`links`] changes links, [`sessions`] lets
+//! people and scripts in, and [`routes`] derives from the stored rows what edges may serve, and to whom.
 //!
 //! Not here: sending that to the edges (`manager-edges`), SQL (`manager-db`), and the routes of the REST API
 //! (`manager-http`).

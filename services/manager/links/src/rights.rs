@@ -1,8 +1,8 @@
 //! Decides what a caller may do with a cluster's links.
 //!
-//! With `edit` in a Service's namespace, a caller creates, changes and opens its links. That reaches the cluster's pods, so
-//! it also needs an allowed source, and for an operator a grant. A share lets its person open one link from anywhere, and
-//! gives nothing else.
+//! With `edit` in a Service's namespace, a caller creates, changes and opens its links. That reaches the cluster's
+//! pods, so it also needs an allowed source, and for an operator a grant. A share lets its person open one link from
+//! anywhere, and gives nothing else.
 
 use base_clock::Timestamp;
 use fleet_model::access::{AccessEntries, AccessPolicy};

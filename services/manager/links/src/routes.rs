@@ -1,7 +1,7 @@
 //! Derives from the stored rows what edges may serve for a cluster, and to whom.
 //!
-//! A session has no rights of its own. Each call authenticates its credential again, and applies the present roles, access
-//! entries and shares. So nothing that takes a right away has to know about sessions.
+//! A session has no rights of its own. Each call authenticates its credential again, and applies the present roles,
+//! access entries and shares. So nothing that takes a right away has to know about sessions.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;

@@ -1,8 +1,9 @@
 //! Begins the sessions of browsers and scripts.
 //!
-//! A browser's sign-in follows PKCE (RFC 7636). An edge keeps a verifier in an HttpOnly cookie, and sends the browser to
-//! the console with its hash. [`start`] returns a code for that hash and one host, and the edge calls [`redeem_code`]. The
-//! code goes to the edges' sign-in host, because on the link's own host, the application's service worker could read it.
+//! A browser's sign-in follows PKCE (RFC 7636). An edge keeps a verifier in an HttpOnly cookie, and sends the browser
+//! to the console with its hash. [`start`] returns a code for that hash and one host, and the edge calls
+//! [`redeem_code`]. The code goes to the edges' sign-in host, because on the link's own host, the application's service
+//! worker could read it.
 //!
 //! Not here: the links that a session may open, which `routes` derives anew after every change.
 
@@ -212,8 +213,8 @@ fn key_purpose(id: LinkSessionId) -> String {
     format!("link-session:{id}")
 }
 
-/// Returns a session's key. A rotation of the fleet key does not encrypt it again, so the session ends when the key under
-/// which it began is retired.
+/// Returns a session's key. A rotation of the fleet key does not encrypt it again, so the session ends when the key
+/// under which it began is retired.
 pub(crate) fn key_of(state: &CoreState, session: &LinkSessionRow) -> Option<Vec<u8>> {
     let ciphertext = URL_SAFE_NO_PAD.decode(&session.session_key).ok()?;
     state.config.fleet_key.decrypt(&key_purpose(session.id), &ciphertext).ok()

@@ -79,7 +79,8 @@ const BUILT_IN: &[Resource] = &[
     Resource::new("v1", "Pod", "pods"),
 ];
 
-/// The fields that a plan reads of an object that is neither marked, a volume nor a class, apart from its scheduling gates.
+/// The fields that a plan reads of an object that is neither marked, a volume nor a class, apart from its scheduling
+/// gates.
 const READ_FIELDS: [&str; 13] = [
     "apiVersion",
     "kind",

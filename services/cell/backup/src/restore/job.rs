@@ -52,8 +52,8 @@ pub(crate) struct RestoreJob {
     pub(crate) lost_volumes: u64,
     /// The number of objects that are still to be written or deleted.
     pub(super) remaining: u64,
-    /// The IDs of the volumes whose deletion began just after the point. They are stored until the job ends, because its own
-    /// writes would change the result of a second search.
+    /// The IDs of the volumes whose deletion began just after the point. They are stored until the job ends, because
+    /// its own writes would change the result of a second search.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(super) deleted_volumes: BTreeSet<String>,
 }

@@ -58,8 +58,8 @@ pub(crate) fn plan(
     })
 }
 
-/// Rejects a plan if the deletion of a namespace has begun since its permissions were checked. The namespace would return
-/// with revoked ones. The next attempt checks it too.
+/// Rejects a plan if the deletion of a namespace has begun since its permissions were checked. The namespace would
+/// return with revoked ones. The next attempt checks it too.
 pub(super) fn require_checked_namespaces(
     space: &KeySpace,
     past_state: &RestoredState,

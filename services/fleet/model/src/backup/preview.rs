@@ -156,7 +156,8 @@ pub enum PreviewAction {
         may_raise_quota: bool,
         #[serde(default)]
         machines: PoolRequest,
-        /// The limit that the organization's plan sets for the fork's storage quota. A cell of release 0.2.0 ignores it.
+        /// The limit that the organization's plan sets for the fork's storage quota. A cell of release 0.2.0 ignores
+        /// it.
         #[serde(default)]
         storage_mib: Option<u32>,
     },

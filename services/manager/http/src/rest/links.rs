@@ -36,8 +36,8 @@ async fn access<'a>(state: &'a CoreState, ctx: &'a ClusterContext) -> ApiResult<
     ClusterLinkAccess::load(state, &ctx.caller, &ctx.organization, &ctx.cluster).await
 }
 
-/// Waits until the edges have a new link or token, so that it works at once. It is stored, and an edge that is down gets
-/// it when it returns, so neither that nor a failure to wait fails the request.
+/// Waits until the edges have a new link or token, so that it works at once. It is stored, and an edge that is down
+/// gets it when it returns, so neither that nor a failure to wait fails the request.
 async fn wait_for_edges(state: &EdgesState, cluster: ClusterId) {
     if let Err(error) = manager_edges::confirm(state, ConfirmationScope::Cluster(cluster)).await {
         tracing::warn!(error = error.response_parts().2, "failed to wait for the edges");

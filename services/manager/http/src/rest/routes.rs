@@ -60,7 +60,8 @@ pub enum RequiredAccess {
     /// Like `Cluster`, for routes that reach the cluster's objects or issue its credentials. The caller's address must
     /// be among its allowed sources, and an operator needs a grant.
     ClusterApi(Role),
-    /// Like `Cluster(Viewer)`, and for members with whom one of the cluster's links is shared. The handler decides further.
+    /// Like `Cluster(Viewer)`, and for members with whom one of the cluster's links is shared. The handler decides
+    /// further.
     ClusterOrShare,
     /// Admin rights on the whole of `{cluster}`: the admin role, or the developer role with such an access entry.
     ClusterAdmin,

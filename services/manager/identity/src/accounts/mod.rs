@@ -173,7 +173,8 @@ pub async fn find_link(
     Ok(link.filter(|link| link.secret_hash == secret::hash(text) && link.expires_at > state.now()))
 }
 
-/// Sends the invitation `code` for an organization, or for its link `shared_link`. Returns false if the fleet has no mail.
+/// Sends the invitation `code` for an organization, or for its link `shared_link`. Returns false if the fleet has no
+/// mail.
 ///
 /// # Errors
 /// `RateLimited`, or `Unavailable` if the message was not accepted.

@@ -290,8 +290,8 @@ pub fn authenticate<'a>(
     })
 }
 
-/// Returns the caller whose [`Caller::key`] was stored earlier, with their present roles. Returns `None` if that session
-/// or token has ended. This does not count as a use of the session.
+/// Returns the caller whose [`Caller::key`] was stored earlier, with their present roles. Returns `None` if that
+/// session or token has ended. This does not count as a use of the session.
 ///
 /// The result lacks the credential's secret, so it is of no use for [`Caller::encryption_key`] and [`current_role`].
 pub fn find_by_key<'a>(state: &'a CoreState, key: &'a str) -> BoxFuture<'a, Result<Option<Caller>, DbError>> {

@@ -119,8 +119,8 @@ impl ObservedFleet {
         replicas.map(|replica| replica.usage_digest).fold(0, u64::wrapping_add)
     }
 
-    /// Returns a value that changes with the cluster's CA and its revoked nodes. It is 0 unless the cluster has links and
-    /// is open on one of `cells`.
+    /// Returns a value that changes with the cluster's CA and its revoked nodes. It is 0 unless the cluster has links
+    /// and is open on one of `cells`.
     pub fn node_trust_digest(&self, cluster: ClusterId, cells: &[CellId]) -> u64 {
         let snapshot = self.snapshot.read();
         let replicas = cells.iter().filter_map(|cell| snapshot.cell(*cell)?.replicas.get(&cluster));
