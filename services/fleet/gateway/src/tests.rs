@@ -306,7 +306,7 @@ async fn drain_closes_the_remaining_connections_at_its_timeout() {
     let started = tokio::time::Instant::now();
     gateway.drain(Duration::from_millis(50)).await;
     expect_closed(&mut client).await;
-    assert!(started.elapsed() < drain::CLOSE_GRACE_PERIOD);
+    assert!(started.elapsed() < base_listen::CLOSE_GRACE_PERIOD);
 }
 
 /// The target is 20 KiB per connection for the whole process. This process also holds both other ends.
