@@ -76,13 +76,15 @@ class Http1Handler(http.server.BaseHTTPRequestHandler):
 
     def describe(self):
         body = self.rfile.read(int(self.headers.get("content-length", 0)))
-        return json.dumps({
-            "pod": socket.gethostname(),
-            "node": os.environ["NODE"],
-            "links": {name: url for name, url in os.environ.items() if name.startswith("LINK_")},
-            "headers": {name.lower(): ", ".join(self.headers.get_all(name)) for name in self.headers},
-            "sha256": hashlib.sha256(body).hexdigest(),
-        })
+        return json.dumps(
+            {
+                "pod": socket.gethostname(),
+                "node": os.environ["NODE"],
+                "links": {name: url for name, url in os.environ.items() if name.startswith("LINK_")},
+                "headers": {name.lower(): ", ".join(self.headers.get_all(name)) for name in self.headers},
+                "sha256": hashlib.sha256(body).hexdigest(),
+            }
+        )
 
     def send_head(self, status, headers):
         if origin := self.headers["origin"]:
