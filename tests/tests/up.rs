@@ -278,9 +278,10 @@ fn a_confined_edge_follows_its_certificate_and_the_status_reports_its_expiry() -
 
     let wait = Wait::up_to(std::time::Duration::from_secs(90)).every_ms(200);
     let status = || fleet.cli("fleet status");
-    let has_no_problem = |text: &String| !text.contains("RoadsteadEdge") && !text.contains("has no edge");
-    let text = fleet.with_diagnostics(wait.blocking_until("the edge is healthy", status, has_no_problem))?;
-    ensure!(text.contains("1 of 1 edges"), "{text}");
+    let is_healthy = |text: &String| {
+        text.contains("1 of 1 edges") && !text.contains("RoadsteadEdge") && !text.contains("has no edge")
+    };
+    fleet.with_diagnostics(wait.blocking_until("the edge is healthy", status, is_healthy))?;
 
     edges.renew_certificates(std::time::Duration::from_hours(24))?;
     let is_expiring = |text: &String| text.contains("RoadsteadEdgeCertificateExpiring");

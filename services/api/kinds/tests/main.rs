@@ -80,8 +80,8 @@ const NOT_FIELDS: &[&str] = &[
     "spec.forProvider spec.managementPolicies spec.runPolicy status.jobDeploymentStatus",
     // Fields of the ledger of cloud resources.
     "deleting claim createdAt isBlock isReady phase.created.id provider volumeId",
-    "resource.volume.sizeBytes resource.volume.zone",
-    "consistency resource.snapshot.origin resource.snapshot.sizeBytes set set.id size",
+    "idleSince resource.volume resource.volume.sizeBytes resource.volume.zone",
+    "consistency resource.snapshot.origin resource.snapshot.sizeBytes set set.id set.size size",
     // Attributes of the spans of traces.
     "client.address k8s.node.name request_id url.path url.scheme",
     // The name of a metric.

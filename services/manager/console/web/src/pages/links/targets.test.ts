@@ -26,6 +26,11 @@ test.each<[string, object, string[]]>([
   expect(targetOptions([service({ selector: SELECTOR, ...spec })]).map(({ value }) => value)).toEqual(expected);
 });
 
+test("the cluster's DNS is not offered", () => {
+  const metadata = { namespace: "kube-system", name: "kube-dns" };
+  expect(targetOptions([{ ...service({ selector: SELECTOR, ports: [{ port: 53 }] }), metadata } as never])).toEqual([]);
+});
+
 test("a link belongs to the Service of its own namespace", () => {
   expect(leadsTo({ namespace: "web", service: "api", port: "80" }, [service({})])).toBe(true);
   expect(leadsTo({ namespace: "test", service: "api", port: "80" }, [service({})])).toBe(false);

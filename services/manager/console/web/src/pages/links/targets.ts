@@ -20,9 +20,13 @@ export function parseTarget(text: string): LinkTarget | undefined {
   return namespace && service && port ? { namespace, service, port } : undefined;
 }
 
+/** Every cluster has this Service, which speaks no HTTP. */
+const isClusterDns = ({ metadata }: AnyObject) => metadata.namespace === "kube-system" && metadata.name === "kube-dns";
+
 /** Returns the ports that a link can serve: the TCP ports of Services that select pods. */
 export function targetOptions(services: readonly AnyObject[]): Option[] {
   return services
+    .filter((service) => !isClusterDns(service))
     .filter(({ spec }) => spec?.type !== "ExternalName" && Object.keys(spec?.selector ?? {}).length > 0)
     .flatMap(({ metadata: { namespace = "", name }, spec }) =>
       recordsOf(spec?.ports)
