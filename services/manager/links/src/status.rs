@@ -25,7 +25,10 @@ pub fn describe(target: &LinkTarget, problem: Option<LinkProblem>) -> LinkStatus
         Some(LinkProblem::NoEdge) => "No edge of this fleet is serving links. Ask its operator.".to_owned(),
         Some(LinkProblem::NoNode) => "The cluster has no ready node that can carry links.".to_owned(),
         Some(LinkProblem::NoService) => format!("The Service {service} does not exist."),
-        Some(LinkProblem::NoPort) => format!("The Service {service} has no TCP port {}.", target.port),
+        Some(LinkProblem::NoPort) => format!(
+            "The Service {service} has no TCP port {}, or its pods do not listen on that port's targetPort.",
+            target.port
+        ),
         Some(LinkProblem::NoSelector) => {
             format!(
                 "The Service {service} has no selector. A link reaches only the pods that its Service selects."

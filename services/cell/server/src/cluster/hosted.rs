@@ -14,7 +14,7 @@ use cell_backup::audit::AuditQueue;
 use cell_backup::{ClusterBackupState, ClusterGuard, HistoryConflict, OpenCluster};
 use store_raft::RaftGroup;
 use tenant_apiserver::ControlPlane;
-use tenant_client::SharedApi;
+use tenant_client::{NodeDialer, SharedApi};
 use tenant_controllers::LinkSettings;
 use tenant_management::KubeadmConfig;
 use tokio::sync::watch;
@@ -46,6 +46,8 @@ pub(crate) struct HostedClusterFields {
     pub(crate) group: RaftGroup,
     pub(crate) plane: Arc<ControlPlane>,
     pub(crate) tunnels: base_tunnel::TunnelRegistry,
+    /// Also reaches the nodes whose tunnel ends at another cell.
+    pub(crate) dialer: Arc<dyn NodeDialer>,
     pub(crate) cloud_state: CloudControllerState,
     pub(crate) backup: Arc<ClusterBackupState>,
     pub(crate) audit: Arc<AuditQueue>,

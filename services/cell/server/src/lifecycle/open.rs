@@ -10,6 +10,7 @@ use cell_backup::{HistoryMount, OpenCluster};
 use store_raft::RaftGroup;
 use tenant_apiserver::ControlPlane;
 use tenant_auth::ClusterPki;
+use tenant_client::NodeDialer;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
@@ -156,6 +157,13 @@ async fn open_cluster(
         Box::new(tunnel_mount),
     );
     let (dns_names, ip_addresses) = cell.domain.serving_names(&assignment);
+    let dialer: Arc<dyn NodeDialer> = Arc::new(TunnelDialer {
+        relays: Default::default(),
+        cluster: id,
+        group: group.clone(),
+        registry: tunnels.clone(),
+        peers: cell.peers.clone(),
+    });
     let frontend = cell.frontend_for(id);
     let start = async {
         ControlPlane::start_with_share(
@@ -165,13 +173,7 @@ async fn open_cluster(
                 group: group.clone(),
                 pki,
                 clock: cell.clock.clone(),
-                dialer: Some(Arc::new(TunnelDialer {
-                    relays: Default::default(),
-                    cluster: id,
-                    group: group.clone(),
-                    registry: tunnels.clone(),
-                    peers: cell.peers.clone(),
-                })),
+                dialer: Some(dialer.clone()),
                 egress: cell.egress.clone(),
                 mount: Some(Arc::new(history_mount)),
                 dns_names,
@@ -215,6 +217,7 @@ async fn open_cluster(
         group,
         plane,
         tunnels,
+        dialer,
         cloud_state,
         tasks,
     })));

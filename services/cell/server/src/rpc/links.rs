@@ -1,6 +1,8 @@
 //! Tells the manager which nodes the edges may trust, and why a link does not serve.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
+use std::io;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use api_helpers::links::{
@@ -10,8 +12,10 @@ use api_helpers::links::{
 use api_machinery::Gvr;
 use fleet_model::link::LinkProblem;
 use fleet_model::link_directives::{LinkStatusQuery, NodeTrustReport, RevokedNode};
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use tenant_auth::{RotatedKey, revoked_nodes};
-use tenant_client::SharedApi;
+use tenant_client::{NodeDialer, SharedApi};
 use tonic::Status;
 
 use crate::cluster::hosted::HostedCluster;
@@ -20,6 +24,12 @@ use crate::rpc::service::CellService;
 
 /// Time for the controllers of an idle cluster to start and to publish a new link.
 const PUBLICATION_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Time for all connections to a link's pods. A refusal takes one round trip, but a NetworkPolicy drops the attempt.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A Service's pods are usually alike, so a few of them stand for all.
+const MAX_PROBED_PODS: usize = 3;
 
 const SIMULATED_LABEL: &str = "roadstead.dev/simulated";
 
@@ -83,7 +93,10 @@ pub(crate) async fn status(
             let node = api.get(&NODES, None, name).await;
             are_simulated &= node.is_ok_and(|node| node.header.labels.contains_key(SIMULATED_LABEL));
         }
-        problem_of(&link, !carriers.is_empty(), are_simulated)
+        if let Some(problem) = problem_of(&link, !carriers.is_empty(), are_simulated) {
+            return Some(problem);
+        }
+        is_port_closed(&*hosted.dialer, &link, &carriers).await.then_some(LinkProblem::NoPort)
     };
     Ok(hosted.frontend.run("checking a link", check).await)
 }
@@ -133,11 +146,101 @@ fn problem_of(link: &ResolvedLink, has_carriers: bool, are_simulated: bool) -> O
     }
 }
 
+/// Returns true if the link's pods refuse connections to their port. A timeout or a missing tunnel proves nothing.
+async fn is_port_closed(dialer: &dyn NodeDialer, link: &ResolvedLink, carriers: &[String]) -> bool {
+    let namespace = link.target.split('/').next();
+    let addresses: Vec<SocketAddr> =
+        link.pods.iter().filter(|pod| !pod.blocked).map(|pod| pod.address).take(MAX_PROBED_PODS).collect();
+
+    let probe = async {
+        for address in &addresses {
+            if !is_refused(dialer, *address, carriers, namespace).await {
+                return false;
+            }
+        }
+        !addresses.is_empty()
+    };
+    tokio::time::timeout(PROBE_TIMEOUT, probe).await.unwrap_or(false)
+}
+
+/// The first carrier that reaches the pod decides. A NetworkPolicy may admit only the pod's own node.
+async fn is_refused(
+    dialer: &dyn NodeDialer,
+    address: SocketAddr,
+    carriers: &[String],
+    owner: Option<&str>,
+) -> bool {
+    let mut attempts: FuturesUnordered<_> =
+        carriers.iter().map(|node| dialer.dial(node, address, owner)).collect();
+    while let Some(attempt) = attempts.next().await {
+        match attempt {
+            Ok(_) => return false,
+            Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => return true,
+            Err(_) => {}
+        }
+    }
+    false
+}
+
 #[cfg(test)]
 mod tests {
     use api_helpers::links::LinkPod;
+    use tenant_client::NodeStream;
 
     use super::*;
+
+    const OPEN: u16 = 1;
+    const CLOSED: u16 = 2;
+    const SILENT: u16 = 3;
+
+    /// Only the node `a` has a tunnel. The port decides the result.
+    struct FakeDialer;
+
+    #[async_trait::async_trait]
+    impl NodeDialer for FakeDialer {
+        async fn dial(
+            &self,
+            node: &str,
+            address: SocketAddr,
+            _owner: Option<&str>,
+        ) -> io::Result<Box<dyn NodeStream>> {
+            if node != "a" {
+                return Err(io::ErrorKind::NotConnected.into());
+            }
+            if address.port() == CLOSED {
+                return Err(io::ErrorKind::ConnectionRefused.into());
+            }
+            if address.port() == SILENT {
+                std::future::pending::<()>().await;
+            }
+            Ok(Box::new(tokio::io::duplex(1).0))
+        }
+
+        fn connected(&self) -> Vec<String> {
+            vec!["a".to_owned()]
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_refusals_show_that_a_port_is_closed() {
+        for (ports, carriers, expected) in [
+            (vec![CLOSED, CLOSED], vec!["b", "a"], true),
+            (vec![CLOSED, OPEN], vec!["a"], false),
+            (vec![CLOSED, SILENT], vec!["a"], false),
+            (vec![CLOSED], vec!["b"], false),
+            (vec![], vec!["a"], false),
+        ] {
+            let to_pod =
+                |port: &u16| LinkPod { address: SocketAddr::from(([10, 244, 0, 2], *port)), blocked: false };
+            let link = ResolvedLink { pods: ports.iter().map(to_pod).collect(), ..ResolvedLink::default() };
+            let carriers: Vec<String> = carriers.into_iter().map(str::to_owned).collect();
+            assert_eq!(
+                is_port_closed(&FakeDialer, &link, &carriers).await,
+                expected,
+                "{ports:?} {carriers:?}"
+            );
+        }
+    }
 
     #[test]
     fn the_first_problem_to_solve_is_reported() {
