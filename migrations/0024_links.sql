@@ -20,7 +20,7 @@ CREATE TABLE IF NOT EXISTS links (
     -- A number or a name.
     port        TEXT   NOT NULL,
     host_header TEXT,
-    -- 1 if an admin has asked for that. The organization, its plan and the cluster's confinement can overrule it.
+    -- 1 if an admin has asked for that. A prohibition by the organization, its plan or a confinement resets it.
     is_public   BIGINT NOT NULL,
     -- Increases with every change.
     revision    BIGINT NOT NULL,

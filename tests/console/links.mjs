@@ -167,7 +167,6 @@ await runArea(({ browser, page, url, apply, open, sidebar, expectResponse, check
         await listItem(page, "What will happen", /public links? will need a sign-in/i).waitFor();
         await submitDialog(page, "Confirm");
         await open("");
-        await shop().getByText("security policy forbids public links").waitFor();
         await shop().getByText("Private", { exact: true }).waitFor();
       },
     ],

@@ -242,13 +242,26 @@ async fn admit_limits(
     let organizations = &state.db.subscribers(&before.name).await?;
     let change =
         LimitChange { organizations, before: effective_limits(before), after: effective_limits(after) };
-    change.admit(state, is_confirmed).await
+    change.admit(state, is_confirmed).await?;
+
+    // A manager may have stopped after it stored the prohibition, and before it applied it.
+    if !change.before.allows_public_links() && change.after.allows_public_links() {
+        for organization in organizations {
+            state.db.unpublish_links(organization.id).await?;
+        }
+    }
+    Ok(())
 }
 
 /// Applies a changed plan to the organizations that have it.
 async fn publish(state: &BillingState, name: &Slug) -> Result<(), DbError> {
     state.request_rates.reload();
+    let plan = state.db.plan(name.as_str()).await?;
+    let forbids_public_links = plan.is_some_and(|plan| !plan.limits.allows_public_links());
     for organization in state.db.subscribers(name).await? {
+        if forbids_public_links {
+            state.db.unpublish_links(organization.id).await?;
+        }
         match state.db.bump_generations(organization.id).await {
             // The organization may have just been deleted.
             Ok(()) | Err(DbError::Constraint) => {}

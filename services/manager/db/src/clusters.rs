@@ -460,8 +460,7 @@ impl ManagerDb {
         let select = sql("SELECT spec FROM clusters WHERE id = $1").bind(before.id);
         let stored: Option<StoredSpec> = self.one(select).await?;
         let Some(stored) = stored.filter(|stored| stored.spec == before.spec) else { return Ok(false) };
-        let changed = self
-            .run(
+        let update =
                 sql("UPDATE clusters SET name = $4, labels = $5, deletion_protection = $7, isolation = $9,
                          spec = $11, generation = generation + 1
                      WHERE id = $1 AND name = $2 AND labels = $3 AND deletion_protection = $6 AND isolation = $8
@@ -476,10 +475,20 @@ impl ManagerDb {
                 .bind(before.isolation.as_str())
                 .bind(after.isolation.as_str())
                 .bind(stored.json.clone())
-                .bind(after.spec.merged_into(&stored.json)),
-            )
-            .await?;
-        Ok(changed > 0)
+                .bind(after.spec.merged_into(&stored.json));
+
+        let forbids_public_links =
+            |cluster: &Cluster| cluster.spec.settings.confinement.internal_load_balancers;
+        if forbids_public_links(before) == forbids_public_links(after) {
+            return Ok(self.run(update).await? > 0);
+        }
+
+        let mut tx = self.begin().await?;
+        if tx.run(update).await? == 0 {
+            return Ok(false);
+        }
+        tx.run(super::links::unpublish_cluster_links(before.id)).await?;
+        tx.commit().await.map(|()| true)
     }
 
     /// Records that the cluster's cells have confirmed `generation`. Returns true if that made the cluster

@@ -1,6 +1,6 @@
 //! Queries for links, their host names and the people with whom they are shared.
 //!
-//! Every change of a link raises its cluster's generation, so that cells and edges get it.
+//! A change of a link raises its cluster's generation, so that cells get it. Edges follow `link_changes`.
 //!
 //! A share with an email address counts only while that address is a member or invited. It is deleted when the member
 //! is removed, and also before the address is invited anew, because an invitation can lapse in several ways.
@@ -13,7 +13,9 @@ use fleet_model::link::{CreateLink, LinkTarget, cluster_part, host_label};
 
 use super::clusters::IdRow;
 use super::organization_members::lock_organization;
-use super::{CountRow, DbError, DbRow, DbTransaction, ForkOrigin, FromDbRow, ManagerDb, from_row, sql};
+use super::{
+    CountRow, DbError, DbRow, DbTransaction, ForkOrigin, FromDbRow, ManagerDb, SqlStatement, from_row, sql,
+};
 
 /// Maximum number of links in one cluster. Each session lists the links that it may open, and all sessions of a cluster
 /// must fit into one message to the edges.
@@ -257,10 +259,31 @@ impl ManagerDb {
         tx.commit().await
     }
 
+    /// Makes an organization's links private, until an admin publishes them again.
+    pub async fn unpublish_links(&self, organization: OrgId) -> Result<(), DbError> {
+        self.run(unpublish_organization_links(organization)).await.map(drop)
+    }
+
     /// Deletes the shares whose invitations were withdrawn, so that their addresses are not kept.
     pub(crate) async fn delete_lapsed_shares(&self) -> Result<u64, DbError> {
         self.run(sql(concat!("DELETE FROM link_shares AS s WHERE NOT ", share_counts!()))).await
     }
+}
+
+/// Builds a statement that makes an organization's links private, including those of its deleted clusters.
+///
+/// Run it when a prohibition of public links begins. Also run it when one ends, because a concurrent request may have
+/// published a link at its beginning.
+pub(crate) fn unpublish_organization_links(organization: OrgId) -> SqlStatement {
+    sql("UPDATE links SET is_public = 0, revision = revision + 1
+         WHERE is_public = 1 AND cluster_id IN (SELECT id FROM clusters WHERE organization_id = $1)")
+    .bind(organization)
+}
+
+/// Like [`unpublish_organization_links`], for one cluster.
+pub(crate) fn unpublish_cluster_links(cluster: ClusterId) -> SqlStatement {
+    sql("UPDATE links SET is_public = 0, revision = revision + 1 WHERE is_public = 1 AND cluster_id = $1")
+        .bind(cluster)
 }
 
 /// Raises the generation of a cluster, which also locks its row. Returns its name, or `None` if it is deleted.

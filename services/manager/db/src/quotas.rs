@@ -180,6 +180,10 @@ async fn read_limits(tx: &mut DbTransaction, organization: OrgId) -> Result<Opti
     Ok(Some(limits_of(BillingPlan::effective(name.as_str(), plan.map(|row| row.0)))))
 }
 
+async fn plan_allows_public_links(tx: &mut DbTransaction, organization: OrgId) -> Result<bool, DbError> {
+    Ok(read_limits(tx, organization).await?.is_none_or(|limits| limits.allows_public_links()))
+}
+
 /// Returns a cluster's stored grant and its next one.
 async fn plan_grant(
     tx: &mut DbTransaction,
@@ -238,6 +242,7 @@ impl ManagerDb {
         if current != *before {
             return Ok(false);
         }
+        let allowed_public_links = plan_allows_public_links(&mut tx, organization).await?;
         let content = merge_patch::replace_stored(after, if content.is_empty() { "{}" } else { &content });
         let upsert = sql(
             "INSERT INTO documents (kind, owner, title, organization_id, content) VALUES ($1, $2, $1, $2, $3)
@@ -254,6 +259,9 @@ impl ManagerDb {
         let bump = sql("UPDATE clusters SET generation = generation + 1
              WHERE organization_id = $1 AND state <> 'deleting' AND deleted_ms IS NULL");
         tx.run(bump.bind(organization)).await?;
+        if plan_allows_public_links(&mut tx, organization).await? != allowed_public_links {
+            tx.run(super::links::unpublish_organization_links(organization)).await?;
+        }
         tx.commit().await.map(|()| true)
     }
 

@@ -131,6 +131,9 @@ impl ManagerDb {
         let upsert = sql("INSERT INTO documents (kind, owner, title, organization_id, content)
              VALUES ($1, $2, $3, $2, $4) ON CONFLICT (kind, owner, title) DO UPDATE SET content = excluded.content");
         tx.run(upsert.bind(SecurityPolicy::KIND).bind(organization).bind(NAME).bind(to_json(&after))).await?;
+        if before.forbid_public_links != after.forbid_public_links {
+            tx.run(super::links::unpublish_organization_links(organization)).await?;
+        }
 
         let new_sign_in = after.required_sign_in.filter(|_| after.required_sign_in > before.required_sign_in);
         let has_new_approval = after.require_grant_approval && !before.require_grant_approval;

@@ -29,8 +29,8 @@ pub(crate) fn url(state: &CoreState, label: &str) -> String {
     state.settings().link_origin().map(|origin| origin.url(label)).unwrap_or_default()
 }
 
-/// The rules of one organization about public links. They apply at every use, so that a later prohibition makes
-/// existing links private.
+/// The rules of one organization about public links. A prohibition makes the stored links private. It also applies
+/// at every use, because a concurrent request can publish a link.
 #[derive(Debug, Clone, Copy)]
 pub struct PublicLinkRules {
     /// Set if the organization or its plan forbids public links in all clusters. It says which.

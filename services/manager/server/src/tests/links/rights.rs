@@ -93,28 +93,37 @@ async fn only_an_admin_publishes(harness: &Harness) {
 
 async fn a_later_prohibition_makes_links_private(harness: &Harness) {
     let shop = Shop::new(harness).await;
-    shop.create("web", json!({"public": true})).await;
-    let assert_forbidden = async |rule: &str| {
-        assert!(!shop.routes().await.links[0].public, "{rule}");
+    shop.create("web", json!({})).await;
+    let operator = subscribe(harness, json!({"allow_public_links": true})).await;
+    shop.send(&operator, "POST", "/api/v1/fleet/plans", json!({"name": "plain"})).await.expect_status(201);
+
+    let policy = |is_on: bool| json!({"forbid_public_links": is_on});
+    let confinement = |is_on: bool| json!({"confinement": {"internal_load_balancers": is_on}});
+    let limits = |is_allowed: bool| json!({"limits": {"allow_public_links": is_allowed}});
+    let plan = |name: &str| json!({"plan": name});
+    for (rule, caller, path, forbid, lift) in [
+        ("security policy", &shop.admin, format!("{RED}/security-policy"), policy(true), policy(false)),
+        ("confined", &shop.admin, format!("{SHOP}/settings"), confinement(true), confinement(false)),
+        ("plan", &operator, "/api/v1/fleet/plans/small?confirm=true".to_owned(), limits(false), limits(true)),
+        ("plan", &operator, format!("{RED}/subscription?confirm=true"), plan("plain"), plan("small")),
+    ] {
+        shop.as_admin("PATCH", WEB, json!({"public": true})).await;
+        assert!(shop.routes().await.links[0].public, "{path}");
+
+        assert!(shop.send(caller, "PATCH", &path, forbid).await.status.is_success(), "{path}");
+        assert_eq!(shop.as_admin("GET", WEB, Value::Null).await["public"], false, "{path}");
+        let refused = shop.send(&shop.admin, "PATCH", WEB, json!({"public": true})).await;
+        assert!(refused.expect_status(409).text("detail").contains(rule), "{path}");
+
+        // A concurrent request has published the link.
+        harness.manager.state.db.run(sql("UPDATE links SET is_public = 1")).await.unwrap();
+        assert!(!shop.routes().await.links[0].public, "{path}");
         let stored = shop.as_admin("GET", WEB, Value::Null).await;
-        assert!(stored["public"] == true && stored["public_refusal"].to_string().contains(rule), "{stored}");
-        let refused = shop.send(&shop.admin, "POST", LINKS, link("api", json!({"public": true}))).await;
-        assert!(refused.expect_status(409).text("detail").contains(rule), "{rule}");
-    };
+        assert!(stored["public_refusal"].to_string().contains(rule), "{stored}");
 
-    let policy = format!("{RED}/security-policy");
-    shop.as_admin("PATCH", &policy, json!({"forbid_public_links": true})).await;
-    assert_forbidden("security policy").await;
-    shop.as_admin("PATCH", &policy, json!({"forbid_public_links": false})).await;
-
-    let settings = format!("{SHOP}/settings");
-    shop.as_admin("PATCH", &settings, json!({"confinement": {"internal_load_balancers": true}})).await;
-    assert_forbidden("confined").await;
-    shop.as_admin("PATCH", &settings, json!({"confinement": {"internal_load_balancers": false}})).await;
-    assert!(shop.routes().await.links[0].public);
-
-    subscribe(harness, json!({})).await;
-    assert_forbidden("plan").await;
+        assert!(shop.send(caller, "PATCH", &path, lift).await.status.is_success(), "{path}");
+        assert!(!shop.routes().await.links[0].public, "{path}");
+    }
 }
 
 async fn allowed_sources_apply_to_editors_and_not_to_shares(harness: &Harness) {

@@ -48,7 +48,6 @@ function consequences(
     forbid_public_links === true &&
       publicLinks !== 0 &&
       `${publicLinks ? counted(publicLinks, "public link") : "Public links"} will need a sign-in at once.`,
-    forbid_public_links === false && "Links that were made public earlier will be open to anyone again.",
   ].filter((message) => message !== false);
 }
 
