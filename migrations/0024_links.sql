@@ -41,9 +41,14 @@ CREATE INDEX IF NOT EXISTS link_shares_by_principal ON link_shares (organization
 
 -- The host names that the operator has turned off. A row outlives its link, so that creating it again does not help.
 CREATE TABLE IF NOT EXISTS disabled_links (
-    label      TEXT NOT NULL PRIMARY KEY,
-    cluster_id TEXT NOT NULL,
-    reason     TEXT NOT NULL
+    label      TEXT   NOT NULL PRIMARY KEY,
+    cluster_id TEXT   NOT NULL,
+    reason     TEXT   NOT NULL,
+    -- These describe the link to the operator after its deletion.
+    link_id    TEXT   NOT NULL,
+    name       TEXT   NOT NULL,
+    created_by TEXT   NOT NULL,
+    created_ms BIGINT NOT NULL
 );
 
 CREATE TABLE IF NOT EXISTS link_sessions (

@@ -114,7 +114,7 @@ pub use link_changes::{LINKS_TOPIC, LinkedCluster};
 pub use link_sessions::{LinkSessionKind, LinkSessionRow};
 pub use link_traffic::{LinkTraffic, SentBytes};
 pub use linked_accounts::{account_link, is_link};
-pub use links::{LinkRow, MAX_LINKS_PER_CLUSTER, NewLink};
+pub use links::{HostedLinkRow, LinkRow, MAX_LINKS_PER_CLUSTER, NewLink};
 pub use machine_actions::MachineRefusal;
 pub use manager_reports::ManagerReportRow;
 pub use member_disks::MemberDisksRow;

@@ -47,6 +47,36 @@ pub struct LinkRow {
     pub created_at: Timestamp,
 }
 
+/// A link as the operator sees it. A deleted link has one for as long as its host name is turned off.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct HostedLinkRow {
+    pub id: LinkId,
+    pub organization_id: OrgId,
+    pub organization: Slug,
+    pub cluster_id: ClusterId,
+    pub cluster: Slug,
+    pub name: Slug,
+    pub label: String,
+    pub is_public: bool,
+    pub disabled_reason: Option<String>,
+    pub created_by: String,
+    pub created_at: Timestamp,
+}
+
+from_row!(HostedLinkRow {
+    id,
+    organization_id,
+    organization,
+    cluster_id,
+    cluster: "cluster_name",
+    name,
+    label,
+    is_public,
+    disabled_reason,
+    created_by,
+    created_at: "created_ms",
+});
+
 /// A link to insert.
 pub struct NewLink<'a> {
     pub id: LinkId,
@@ -77,6 +107,23 @@ macro_rules! select_links {
             share_counts!(),
             ") AS shared_with
              FROM links l JOIN clusters c ON c.id = l.cluster_id JOIN organizations o ON o.id = c.organization_id
+                 LEFT JOIN disabled_links d ON d.label = l.label
+             WHERE c.deleted_ms IS NULL AND c.state <> 'deleting' ",
+            $rest
+        ))
+    };
+}
+
+/// Like `select_links`, for [`HostedLinkRow`].
+macro_rules! select_hosted_links {
+    ($rest:literal) => {
+        sql(concat!(
+            "SELECT l.id, l.cluster_id, l.name, l.label, l.is_public, l.created_by, l.created_ms, c.organization_id,
+                 o.name AS organization, c.name AS cluster_name, d.reason AS disabled_reason
+             FROM (SELECT id, cluster_id, name, label, is_public, created_by, created_ms FROM links
+                 UNION ALL SELECT link_id, cluster_id, name, label, CAST(0 AS BIGINT), created_by, created_ms
+                     FROM disabled_links x WHERE NOT EXISTS (SELECT 1 FROM links WHERE links.label = x.label)) l
+                 JOIN clusters c ON c.id = l.cluster_id JOIN organizations o ON o.id = c.organization_id
                  LEFT JOIN disabled_links d ON d.label = l.label
              WHERE c.deleted_ms IS NULL AND c.state <> 'deleting' ",
             $rest
@@ -133,8 +180,17 @@ impl ManagerDb {
     }
 
     /// Lists the links of all organizations by label, starting after `after`.
-    pub async fn fleet_links(&self, after: &str, limit: i64) -> Result<Vec<LinkRow>, DbError> {
-        self.all(select_links!("AND l.label > $1 ORDER BY l.label LIMIT $2").bind(after).bind(limit)).await
+    pub async fn fleet_links(&self, after: &str, limit: i64) -> Result<Vec<HostedLinkRow>, DbError> {
+        let select = select_hosted_links!("AND l.label > $1 ORDER BY l.label LIMIT $2");
+        self.all(select.bind(after).bind(limit)).await
+    }
+
+    pub async fn hosted_link_by_id(&self, id: LinkId) -> Result<Option<HostedLinkRow>, DbError> {
+        self.one(select_hosted_links!("AND l.id = $1").bind(id)).await
+    }
+
+    pub async fn hosted_link_by_label(&self, label: &str) -> Result<Option<HostedLinkRow>, DbError> {
+        self.one(select_hosted_links!("AND l.label = $1").bind(label)).await
     }
 
     pub async fn link_by_id(&self, id: LinkId) -> Result<Option<LinkRow>, DbError> {
@@ -244,15 +300,16 @@ impl ManagerDb {
     }
 
     /// Turns a link's host name off for `reason`, or on again without one.
-    pub async fn set_link_disabled(&self, link: &LinkRow, reason: Option<&str>) -> Result<(), DbError> {
+    pub async fn set_link_disabled(&self, link: &HostedLinkRow, reason: Option<&str>) -> Result<(), DbError> {
         let mut tx = self.begin().await?;
         touch_cluster(&mut tx, link.cluster_id).await?;
         let write = match reason {
-            Some(reason) => sql("INSERT INTO disabled_links (label, cluster_id, reason) VALUES ($1, $2, $3)
+            Some(reason) => sql("INSERT INTO disabled_links (label, cluster_id, reason, link_id, name, created_by, created_ms)
+                 VALUES ($1, $2, $3, $4, $5, $6, $7)
                  ON CONFLICT (label) DO UPDATE SET reason = excluded.reason")
             .bind(&link.label)
             .bind(link.cluster_id)
-            .bind(reason),
+            .bind(reason).bind(link.id).bind(&link.name).bind(&link.created_by).bind(link.created_at),
             None => sql("DELETE FROM disabled_links WHERE label = $1").bind(&link.label),
         };
         tx.run(write).await?;
@@ -346,7 +403,7 @@ async fn insert_share(
 }
 
 /// Gives a new fork private copies of its source's links, but only of the first `max_count` by name. A fork is also a
-/// way to get lost data back, so the limit on links must not refuse it.
+/// way to get lost data back, so the limit on links must not refuse it. A link that is turned off stays off.
 pub(crate) async fn copy_links(
     tx: &mut DbTransaction,
     origin: &ForkOrigin,
@@ -379,6 +436,14 @@ pub(crate) async fn copy_links(
             created_at: fork.created_at,
         };
         insert_link_row(tx, &copy, &part).await?;
+
+        if let Some(reason) = &original.disabled_reason {
+            let disable = sql(
+                "INSERT INTO disabled_links (label, cluster_id, reason, link_id, name, created_by, created_ms)
+                 SELECT label, cluster_id, $2, id, name, created_by, created_ms FROM links WHERE id = $1",
+            );
+            tx.run(disable.bind(copy.id).bind(reason)).await?;
+        }
     }
     Ok(())
 }

@@ -9,7 +9,7 @@ use fleet_model::{Cluster, Organization, Role};
 use futures::future::BoxFuture;
 use manager_core::CoreState;
 use manager_core::problem::ApiError;
-use manager_db::{DbError, InvitationRow, LinkRow};
+use manager_db::{DbError, HostedLinkRow, InvitationRow, LinkRow};
 use manager_identity::auth::Caller;
 
 use crate::policy::{self, PublicLinkRules};
@@ -149,18 +149,18 @@ pub async fn url_for_invitation(
 }
 
 /// Returns the link with this host name, which may also be given as a URL.
-pub async fn find_by_host(state: &CoreState, host: &str) -> Result<Option<LinkRow>, DbError> {
+pub async fn find_by_host(state: &CoreState, host: &str) -> Result<Option<HostedLinkRow>, DbError> {
     let host = host.trim();
     let authority = host.split_once("://").map_or(host, |(_, rest)| rest).split(['/', '?', '#']).next();
     let label = policy::origin(state).ok().and_then(|origin| origin.label_of(authority?));
     match label {
-        Some(label) => state.db.link_by_label(&label).await,
+        Some(label) => state.db.hosted_link_by_label(&label).await,
         None => Ok(None),
     }
 }
 
 /// Returns a link as the operator sees it. Its target and its guests are the tenant's own matter.
-pub async fn to_hosted(state: &CoreState, row: LinkRow) -> Result<HostedLink, DbError> {
+pub async fn to_hosted(state: &CoreState, row: HostedLinkRow) -> Result<HostedLink, DbError> {
     let mut public = false;
     if row.is_public
         && let Some(stored) = state.db.cluster_row(row.cluster_id).await?
@@ -182,9 +182,13 @@ pub async fn to_hosted(state: &CoreState, row: LinkRow) -> Result<HostedLink, Db
 }
 
 /// Turns the link `id` off for `reason`, or on again without one. Returns the changed link.
-pub async fn set_disabled(state: &CoreState, id: &str, reason: Option<&str>) -> Result<LinkRow, ApiError> {
-    let link = state.db.link_by_id(id.parse().map_err(|_| NOT_FOUND)?).await?.ok_or(NOT_FOUND)?;
+pub async fn set_disabled(
+    state: &CoreState,
+    id: &str,
+    reason: Option<&str>,
+) -> Result<HostedLinkRow, ApiError> {
+    let link = state.db.hosted_link_by_id(id.parse().map_err(|_| NOT_FOUND)?).await?.ok_or(NOT_FOUND)?;
     state.db.set_link_disabled(&link, reason).await?;
     links::announce(state);
-    Ok(LinkRow { disabled_reason: reason.map(str::to_owned), ..link })
+    Ok(HostedLinkRow { disabled_reason: reason.map(str::to_owned), ..link })
 }

@@ -17,7 +17,7 @@ use fleet_model::audit::ManagementAuditEvent;
 use fleet_model::{Actor, ActorKind, merge_patch};
 use manager_core::CoreState;
 use manager_core::problem::ApiError;
-use manager_db::{DbError, LinkRow};
+use manager_db::{DbError, HostedLinkRow, LinkRow};
 use manager_events::webhooks;
 use manager_identity::auth::{self, Caller};
 use manager_lifecycle::operations::with_actor;
@@ -60,9 +60,26 @@ struct AuditedCall {
     method: Method,
 }
 
-/// The link that a request concerns although its path names no organization, as an extension of the response.
+/// The link that a request concerns, as an extension of a response that does not name it.
 #[derive(Clone)]
-pub(super) struct AuditedLink(pub(super) LinkRow);
+pub(super) struct AuditedLink {
+    pub(super) organization_id: OrgId,
+    pub(super) cluster_id: ClusterId,
+    pub(super) cluster: String,
+    pub(super) name: String,
+}
+
+impl From<LinkRow> for AuditedLink {
+    fn from(LinkRow { organization_id, cluster_id, cluster, name, .. }: LinkRow) -> AuditedLink {
+        AuditedLink { organization_id, cluster_id, cluster: cluster.into(), name: name.into() }
+    }
+}
+
+impl From<HostedLinkRow> for AuditedLink {
+    fn from(HostedLinkRow { organization_id, cluster_id, cluster, name, .. }: HostedLinkRow) -> AuditedLink {
+        AuditedLink { organization_id, cluster_id, cluster: cluster.into(), name: name.into() }
+    }
+}
 
 impl PriorRepresentation {
     /// Gives the audit log the earlier state of a resource that has no GET handler.
@@ -236,11 +253,11 @@ async fn complete(
         event.cluster = body["name"].as_str().map(str::to_owned);
     }
 
-    if let Some(AuditedLink(link)) = response.extensions.get::<AuditedLink>() {
+    if let Some(link) = response.extensions.get::<AuditedLink>() {
         call.organization = Some(link.organization_id);
         call.cluster = Some(link.cluster_id);
-        event.cluster = Some(link.cluster.to_string());
-        event.target = Some(link.name.to_string());
+        event.cluster = Some(link.cluster.clone());
+        event.target = Some(link.name.clone());
     }
 
     let mut organizations = Vec::from_iter(call.organization);

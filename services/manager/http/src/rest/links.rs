@@ -195,7 +195,7 @@ pub(super) async fn start_session(
     JsonBody(request): JsonBody<StartLinkSession>,
 ) -> ApiResult<(StatusCode, Extension<AuditedLink>, Json<LinkRedirect>)> {
     let (redirect, link) = sessions::start(&state, &caller, &request).await?;
-    Ok((StatusCode::CREATED, Extension(AuditedLink(link)), Json(redirect)))
+    Ok((StatusCode::CREATED, Extension(AuditedLink::from(link)), Json(redirect)))
 }
 
 /// Selects a link by its address.
@@ -248,7 +248,11 @@ pub(super) async fn disable(
 
     let link = listing::set_disabled(&state, &id, Some(&request.reason)).await?;
     let hosted = listing::to_hosted(&state, link.clone()).await?;
-    Ok((Extension(ConfirmationScope::Cluster(link.cluster_id)), Extension(AuditedLink(link)), Json(hosted)))
+    Ok((
+        Extension(ConfirmationScope::Cluster(link.cluster_id)),
+        Extension(AuditedLink::from(link)),
+        Json(hosted),
+    ))
 }
 
 #[utoipa::path(delete, path = "/api/v1/fleet/links/{id}/disabled", operation_id = "enable_link",
@@ -261,5 +265,5 @@ pub(super) async fn enable(
 ) -> ApiResult<(Extension<AuditedLink>, StatusCode)> {
     let link = listing::set_disabled(&state, &id, None).await?;
     wait_for_edges(&edges, link.cluster_id).await;
-    Ok((Extension(AuditedLink(link)), StatusCode::NO_CONTENT))
+    Ok((Extension(AuditedLink::from(link)), StatusCode::NO_CONTENT))
 }

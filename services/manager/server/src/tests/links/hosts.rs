@@ -105,8 +105,12 @@ async fn a_fork_gets_private_links_of_its_own(site: &mut Site) {
     }
     assert_eq!(shop.as_admin("GET", SHOP, Value::Null).await["links"][0]["url"], sources_url);
 
+    let api = shop.as_admin("POST", LINKS, link("api", json!({}))).await;
+    let switch = format!("/api/v1/fleet/links/{}/disabled", api["id"].as_str().unwrap());
+    let operator = harness.operator_token().await;
+    shop.send(&operator, "PUT", &switch, json!({"reason": "phishing"})).await.expect_status(200);
+
     // The plan has room for one more link, and then for none. Each fork gets what its preview has shown.
-    shop.create("api", json!({})).await;
     subscribe(harness, json!({"max_links": 5})).await;
     for (name, expected, omitted) in
         [("partial", vec!["api"], json!(["links web"])), ("bare", vec![], json!(["links api", "links web"]))]
@@ -121,6 +125,10 @@ async fn a_fork_gets_private_links_of_its_own(site: &mut Site) {
             shop.as_admin("POST", &format!("{RED}/forks"), json!({"source": "shop", "name": name})).await;
         assert_eq!(names(&fork["cluster"]["links"]), expected, "{name}");
     }
+
+    // The copy of a link that is turned off is off too.
+    let copy = shop.as_admin("GET", &format!("{RED}/clusters/partial/links/api"), Value::Null).await;
+    assert_eq!(copy["disabled_reason"], "phishing", "{copy}");
 }
 
 #[test]

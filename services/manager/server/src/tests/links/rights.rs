@@ -16,6 +16,7 @@ scenarios!(
     allowed_sources_apply_to_editors_and_not_to_shares,
     an_operator_needs_a_grant_and_cannot_share,
     the_operator_turns_a_host_name_off,
+    the_operator_turns_on_the_host_name_of_a_deleted_link,
     links_wait_for_an_origin_and_for_the_upgrade,
 );
 
@@ -203,6 +204,27 @@ async fn the_operator_turns_a_host_name_off(harness: &Harness) {
         .await
         .expect_status(200);
     assert_eq!(off().await, [true, true]);
+}
+
+async fn the_operator_turns_on_the_host_name_of_a_deleted_link(harness: &Harness) {
+    let shop = Shop::new(harness).await;
+    let operator = harness.operator_token().await;
+    let web = shop.as_admin("POST", LINKS, link("web", json!({}))).await;
+    let switch = format!("/api/v1/fleet/links/{}/disabled", web["id"].as_str().unwrap());
+    let by_host = format!("/api/v1/fleet/links?host={}", web["url"].as_str().unwrap());
+    shop.send(&operator, "PUT", &switch, json!({"reason": "phishing"})).await.expect_status(200);
+    shop.as_admin("DELETE", WEB, Value::Null).await;
+
+    for path in ["/api/v1/fleet/links", by_host.as_str()] {
+        let found = shop.send(&operator, "GET", path, Value::Null).await.expect_status(200).body;
+        assert_eq!(found["items"][0]["id"], web["id"], "{found}");
+        assert_eq!(found["items"][0]["disabled_reason"], "phishing", "{found}");
+    }
+
+    shop.send(&operator, "DELETE", &switch, Value::Null).await.expect_status(204);
+    assert!(names(&shop.send(&operator, "GET", &by_host, Value::Null).await.body["items"]).is_empty());
+    shop.create("web", json!({})).await;
+    assert!(!shop.routes().await.links[0].off);
 }
 
 async fn links_wait_for_an_origin_and_for_the_upgrade(harness: &Harness) {
