@@ -7,6 +7,7 @@ use std::sync::Arc;
 use axum::extract::rejection::QueryRejection;
 use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use base_ids::{ClusterId, LinkId};
 use fleet_model::Page;
@@ -31,6 +32,7 @@ use super::audit::AuditedLink;
 use super::body::{JsonBody, JsonBodyOrDefault, check_description};
 use super::credentials::require_ready;
 use super::extract::{NewId, PageQuery, page};
+use super::refusals::RefusedVisit;
 
 async fn access<'a>(state: &'a CoreState, ctx: &'a ClusterContext) -> ApiResult<ClusterLinkAccess<'a>> {
     ClusterLinkAccess::load(state, &ctx.caller, &ctx.organization, &ctx.cluster).await
@@ -158,10 +160,17 @@ pub(super) async fn create_token(
     ctx: ClusterContext,
     Path((_organization, _cluster, name)): Path<(String, String, String)>,
     JsonBodyOrDefault(request): JsonBodyOrDefault<CreateLinkToken>,
-) -> ApiResult<(StatusCode, Json<LinkToken>)> {
+) -> ApiResult<(StatusCode, Extension<AuditedLink>, Json<LinkToken>)> {
     let token = sessions::create_token(access(&state, &ctx).await?, &name, &request).await?;
     wait_for_edges(&edges, ctx.cluster.id).await;
-    Ok((StatusCode::CREATED, Json(token)))
+
+    let link = AuditedLink {
+        organization_id: ctx.organization.id,
+        cluster_id: ctx.cluster.id,
+        cluster: ctx.cluster.name.to_string(),
+        name,
+    };
+    Ok((StatusCode::CREATED, Extension(link), Json(token)))
 }
 
 #[utoipa::path(get, path = "/api/v1/organizations/{organization}/links", operation_id = "list_organization_links",
@@ -193,9 +202,18 @@ pub(super) async fn start_session(
     state: State<Arc<CoreState>>,
     caller: Caller,
     JsonBody(request): JsonBody<StartLinkSession>,
-) -> ApiResult<(StatusCode, Extension<AuditedLink>, Json<LinkRedirect>)> {
-    let (redirect, link) = sessions::start(&state, &caller, &request).await?;
-    Ok((StatusCode::CREATED, Extension(AuditedLink::from(link)), Json(redirect)))
+) -> Response {
+    let error = match sessions::start(&state, &caller, &request).await {
+        Ok((redirect, link)) => {
+            return (StatusCode::CREATED, Extension(AuditedLink::from(link)), Json(redirect)).into_response();
+        }
+        Err(error) => error,
+    };
+
+    // A stranger must neither write into the log of the link's organization, nor learn its cluster.
+    let link = listing::find_by_host(&state, &request.host).await.ok().flatten();
+    let link = link.filter(|link| caller.role_in(&link.organization).is_some()).map(AuditedLink::from);
+    (Extension(RefusedVisit { host: request.host, link }), error).into_response()
 }
 
 /// Selects a link by its address.

@@ -38,6 +38,15 @@ pub(super) struct SenderNote(Arc<Mutex<Option<Sender>>>);
 #[derive(Clone, Copy)]
 pub(super) struct BodyRefused;
 
+/// A response extension. It describes a refused sign-in to a link, whose path names neither organization nor cluster.
+#[derive(Clone)]
+pub(super) struct RefusedVisit {
+    /// As the caller has sent it.
+    pub(super) host: String,
+    /// Set only if the caller has a role in the link's organization.
+    pub(super) link: Option<audit::AuditedLink>,
+}
+
 enum Sender {
     Caller(Box<Caller>),
     /// The client claims to own this account.
@@ -121,12 +130,22 @@ pub(super) async fn record(state: State<Arc<CoreState>>, mut request: Request, n
                 segments.find(|(pattern, _)| *pattern == name).map(|(_, value)| decode(value))
             };
             let organization = parameter("{organization}");
-            let logs = logs_of(&state, &caller, route.as_str(), organization.as_deref()).await;
+            let mut logs = logs_of(&state, &caller, route.as_str(), organization.as_deref()).await;
 
             event.actor = Actor { address, ..caller.actor() };
             event.path = audit::truncate(uri.path(), MAX_TEXT_CHARS);
             event.cluster =
                 parameter("{cluster}").filter(|text| text.parse::<fleet_model::ClusterRef>().is_ok());
+            event.target = parameter("{link}").filter(|text| text.parse::<Slug>().is_ok());
+            if let Some(RefusedVisit { host, link }) = response.extensions().get::<RefusedVisit>() {
+                let is_printable = host.bytes().all(|byte| byte.is_ascii_graphic());
+                event.target = is_printable.then(|| audit::truncate(host, MAX_TEXT_CHARS));
+                if let Some(link) = link {
+                    event.cluster = Some(link.cluster.clone());
+                    logs = vec![RefusalLog::Organization(link.organization_id)];
+                }
+            }
+
             // An operator's conflicts can name the fleet's cells.
             let is_of_member = organization.is_some() && !caller.is_staff();
             if let Some(specific) = reason.and_then(|reason| reason.specific).filter(|_| is_of_member) {

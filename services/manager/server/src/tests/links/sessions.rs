@@ -11,6 +11,7 @@ use crate::tests::{Harness, TestCredentials, TestResponse};
 
 scenarios!(
     a_code_works_once_for_its_host_and_its_verifier,
+    the_audit_log_names_the_link_of_a_token_and_of_a_refusal,
     a_session_has_the_present_rights_of_its_person,
     a_token_opens_one_link_for_a_limited_time,
     a_new_token_replaces_the_oldest_of_its_holder,
@@ -103,6 +104,30 @@ async fn a_code_works_once_for_its_host_and_its_verifier(harness: &Harness) {
     let is_recorded = |event: &Value| event["status"] == 201 && event["target"] == "web";
     assert!(events["items"].as_array().unwrap().iter().any(is_recorded), "{events}");
     assert!(!events.to_string().contains("/cart"), "{events}");
+}
+
+async fn the_audit_log_names_the_link_of_a_token_and_of_a_refusal(harness: &Harness) {
+    let shop = Shop::new(harness).await;
+    let web = shop.create("web", json!({})).await;
+    harness.organization("blue").await;
+    let stranger = harness.member("blue", GUS, "admin").await;
+    let viewer = harness.member("red", BOB, "viewer").await;
+    shop.token(&shop.admin).await.expect_status(201);
+    shop.start_sign_in(&viewer, &web, "/").await.expect_status(403);
+    shop.start_sign_in(&stranger, &web, "/").await.expect_status(404);
+    manager_core::refusals::flush(&harness.manager.state, None).await.unwrap();
+
+    for (reader, organization, action, cluster, target) in [
+        (&shop.admin, "red", "clusters.links.tokens.create", json!("shop"), "web"),
+        (&shop.admin, "red", "link-sessions.create", json!("shop"), host_of(&web)),
+        (&stranger, "blue", "link-sessions.create", Value::Null, host_of(&web)),
+    ] {
+        let path = format!("/api/v1/organizations/{organization}/audit-events?action={action}");
+        let events = shop.send(reader, "GET", &path, Value::Null).await.expect_status(200).body;
+        assert_eq!(events["items"].as_array().unwrap().len(), 1, "{events}");
+        assert_eq!(events["items"][0]["cluster"], cluster, "{events}");
+        assert_eq!(events["items"][0]["target"], target, "{events}");
+    }
 }
 
 async fn a_session_has_the_present_rights_of_its_person(harness: &Harness) {
