@@ -3,10 +3,11 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::Ordering;
 
+use base_edge_tunnel::Refusal;
 use url::Url;
 
 use crate::client::{Headers, Reply};
-use crate::lab::{API, BLOG, Lab, TOKEN, WEB, link, url};
+use crate::lab::{API, BLOG, Lab, SITE, TOKEN, WEB, link, url};
 use crate::manager::IssuedCode;
 
 const NAVIGATION: Headers<'static> = &[("sec-fetch-mode", "navigate"), ("sec-fetch-dest", "document")];
@@ -279,4 +280,37 @@ async fn a_grant_serves_only_an_image_of_its_browser_and_the_sessions_links() {
 
     let reply = browser.get(&accept, &[("sec-fetch-site", "cross-site")]).await;
     assert!(reply.status == 204 && reply.header("set-cookie")[0].ends_with("; Partitioned"), "{reply:?}");
+}
+
+#[tokio::test]
+async fn a_sign_in_also_covers_the_clusters_public_links() {
+    let lab = Lab::start().await;
+    for (session, expected) in [("ann", vec!["ann@example.com"]), ("guest", vec![])] {
+        let mut browser = Browser::new(&lab);
+        let page = browser.sign_in(session).await;
+        browser.load_cookies(&page).await;
+        let reply = browser.get(&url(SITE, "/"), NAVIGATION).await;
+        assert_eq!(reply.status, 200, "{session}");
+        assert_eq!(reply.received("roadstead-user"), expected, "{session}");
+    }
+}
+
+#[tokio::test]
+async fn the_error_page_of_a_public_link_offers_a_sign_in_that_shows_the_cause() {
+    let lab = Lab::start().await;
+    *lab.application.dial_result.lock() = Err(Refusal::NoReadyPod);
+    let mut browser = Browser::new(&lab);
+    let address = url(SITE, "/cart?a=1&b=2");
+    let for_page = [("accept", "text/html")];
+    let error = browser.get(&address, &for_page).await;
+    assert!(error.status == 503 && !error.text.contains("no ready pod"), "{error:?}");
+
+    let begin = browser.get(&attributes(&error.text, "id=\"sign-in\" href")[0], NAVIGATION).await.text;
+    let frame = browser.get(&attributes(&begin, "<iframe src")[0], &[]).await.text;
+    let console = browser.redirect(&attributes(&frame, "id=\"next\" href")[0], FROM_FRAME).await;
+    let page = browser.redirect(&issue_code(&lab, &console, "ann"), NAVIGATION).await;
+    assert_eq!(browser.load_cookies(&page).await, address);
+
+    let error = browser.get(&address, &for_page).await;
+    assert!(error.text.contains("no ready pod") && !error.text.contains("sign in"), "{error:?}");
 }

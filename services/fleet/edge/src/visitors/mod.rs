@@ -97,8 +97,10 @@ async fn respond<'a>(
 
     let result = match decision {
         Decision::Forward(admission) => {
-            if matches!(&admission, Admission::Session(session) if session.may_diagnose) {
-                page.show_reasons(link);
+            match &admission {
+                Admission::Session(session) if session.may_diagnose => page.show_reasons(link),
+                Admission::Public => page.offer_sign_in(link, &head.uri),
+                Admission::Session(_) | Admission::Preflight => {}
             }
             if link.cluster.open_requests.load(Ordering::Relaxed) >= BUSY_REQUESTS {
                 link.cluster.turns.wait().await;

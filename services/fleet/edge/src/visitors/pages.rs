@@ -6,11 +6,12 @@ use http::header::{
     ACCEPT, CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, LOCATION, REFERRER_POLICY, RETRY_AFTER,
     WWW_AUTHENTICATE, X_CONTENT_TYPE_OPTIONS,
 };
-use http::{HeaderMap, HeaderValue, Response, StatusCode};
+use http::{HeaderMap, HeaderValue, Response, StatusCode, Uri};
 
 use crate::metrics::Outcome;
 use crate::proxy::ResponseBody;
 use crate::table::{Link, Site};
+use crate::visitors::sign_in;
 
 const DEFAULT_COLOR: &str = "#0b5a78";
 
@@ -135,15 +136,21 @@ pub(crate) struct ErrorPage<'a> {
     is_html: bool,
     /// The link's target, if the visitor may learn why it does not serve.
     target: Option<&'a str>,
+    /// The link and the request's URI, if the visitor could learn that by signing in.
+    sign_in: Option<(&'a Link, Uri)>,
 }
 
 impl<'a> ErrorPage<'a> {
     pub(crate) fn new(site: Option<&'a Site>, request_headers: &HeaderMap) -> ErrorPage<'a> {
-        ErrorPage { site, is_html: accepts_html(request_headers), target: None }
+        ErrorPage { site, is_html: accepts_html(request_headers), target: None, sign_in: None }
     }
 
     pub(crate) fn show_reasons(&mut self, link: &'a Link) {
         self.target = Some(&link.target);
+    }
+
+    pub(crate) fn offer_sign_in(&mut self, link: &'a Link, uri: &Uri) {
+        self.sign_in = self.is_html.then(|| (link, uri.clone()));
     }
 
     pub(crate) fn render(&self, problem: Problem) -> Response<ResponseBody> {
@@ -151,7 +158,16 @@ impl<'a> ErrorPage<'a> {
         let diagnosis = self.target.and_then(|target| problem.diagnosis(target));
         let text = diagnosis.as_deref().unwrap_or(summary);
         let mut response = if self.is_html {
-            let body = document(self.site, title, &format!("<p>{}</p>", escape(text)));
+            let mut content = format!("<p>{}</p>", escape(text));
+            if let Some((link, uri)) = &self.sign_in
+                && problem.diagnosis(&link.target).is_some()
+            {
+                content += &format!(
+                    "<p>If this is your application, <a id=\"sign-in\" href=\"{}\">sign in</a> to see the cause.</p>",
+                    escape(&sign_in::begin_url(link, uri))
+                );
+            }
+            let body = document(self.site, title, &content);
             with_body(problem.status(), "text/html; charset=utf-8", body)
         } else {
             let brand = self.site.map(|site| format!("{}: ", site.settings.brand_name)).unwrap_or_default();

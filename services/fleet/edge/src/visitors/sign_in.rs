@@ -9,7 +9,7 @@
 //! | sign-in | `frame` | Keeps a random *verifier* in a cookie, and sends the whole window to `start` with its hash. |
 //! | sign-in | `start` | Keeps that hash in a cookie, if the browser attests that the frame has sent it. Goes to the console. |
 //! | sign-in | `callback` | Redeems the console's code with that cookie. Makes a *ticket*, which is useless without the verifier. |
-//! | link | `continue` | Loads an image from this link, and from the session's other private links, its *siblings*. |
+//! | link | `continue` | Loads an image from this link, and from the session's other links, its *siblings*. |
 //! | each link | `join` | Keeps a verifier of its own in a cookie, and redirects the image to `grant`. |
 //! | sign-in | `grant` | Exchanges the ticket and its verifier for a code that is bound to the link's verifier. |
 //! | each link | `accept` | Sets the session's cookie. Neither a page nor a service worker can read an image's redirects. |
@@ -30,7 +30,7 @@ use fleet_model::link::{MAX_SESSION_SECONDS, SIGN_IN_LABEL};
 use fleet_pki::link_token;
 use fleet_rpc::RedeemLinkCodeRequest;
 use http::request::Parts;
-use http::{HeaderMap, Method, Response, StatusCode};
+use http::{HeaderMap, Method, Response, StatusCode, Uri};
 use sha2::{Digest, Sha256};
 use url::form_urlencoded;
 
@@ -62,7 +62,12 @@ const SESSION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Redirects a navigation without a session to the first step.
 pub(crate) fn start(destination: Destination<'_>, head: &Parts) -> Response<ResponseBody> {
-    pages::redirect(step_url(&destination.route.link, "begin", &[("next", own_path(head))]))
+    pages::redirect(begin_url(&destination.route.link, &head.uri))
+}
+
+/// Returns the address of the first step, for a sign-in that returns to `uri`.
+pub(crate) fn begin_url(link: &Link, uri: &Uri) -> String {
+    step_url(link, "begin", &[("next", own_path(uri))])
 }
 
 /// Returns the browser's ticket, if the session has got other links since the browser received its cookies.
@@ -94,7 +99,7 @@ pub(crate) fn update_siblings(
     now_ms: i64,
 ) -> Response<ResponseBody> {
     let step = Step { destination, head, now_ms };
-    let mut response = step.redirect_to_continue(ticket, own_path(head));
+    let mut response = step.redirect_to_continue(ticket, own_path(&head.uri));
     // Otherwise, a browser whose images fail would be sent in circles.
     step.remember_siblings(response.headers_mut(), session, ticket);
     response
@@ -364,21 +369,21 @@ async fn redeem(visitor: &Visitor, link: &Link, request: RedeemLinkCodeRequest) 
     }
 }
 
-/// Returns the cluster's private links that the session may open.
-fn private_links<'a>(destination: Destination<'a>, session: &Session, now_ms: i64) -> Vec<&'a Link> {
-    let private = destination.cluster.routes.iter().filter(|route| !route.is_public && !route.is_off);
-    private.map(|route| &*route.link).filter(|link| session.may_open(link, now_ms)).collect()
+/// Returns the cluster's links that the session may open. Public ones need the cookie too, to know their visitor.
+fn session_links<'a>(destination: Destination<'a>, session: &Session, now_ms: i64) -> Vec<&'a Link> {
+    let routes = destination.cluster.routes.iter().filter(|route| !route.is_off);
+    routes.map(|route| &*route.link).filter(|link| session.may_open(link, now_ms)).collect()
 }
 
 fn siblings<'a>(destination: Destination<'a>, session: &Session, now_ms: i64) -> Vec<&'a Link> {
-    let mut links = private_links(destination, session, now_ms);
+    let mut links = session_links(destination, session, now_ms);
     links.retain(|link| link.id != destination.route.link.id);
     links
 }
 
 fn siblings_digest(destination: Destination<'_>, session: &Session, now_ms: i64) -> String {
     let mut digest = Sha256::new();
-    for link in private_links(destination, session, now_ms) {
+    for link in session_links(destination, session, now_ms) {
         digest.update(link.id.as_bytes());
     }
     URL_SAFE_NO_PAD.encode(&digest.finalize()[..12])
@@ -424,8 +429,8 @@ fn is_secret(text: &str) -> bool {
         && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
 }
 
-fn own_path(head: &Parts) -> &str {
-    local_path(head.uri.path_and_query().map_or("/", |path| path.as_str()))
+fn own_path(uri: &Uri) -> &str {
+    local_path(uri.path_and_query().map_or("/", |path| path.as_str()))
 }
 
 /// Returns `next` if it is a path of the application, and otherwise `/`.
