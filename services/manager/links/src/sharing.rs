@@ -127,7 +127,7 @@ impl<'a> NewShares<'a> {
         // The caller would get the code, and could take someone else's address with it.
         if state.mail.reveals_codes(false) {
             return Err(ApiError::Forbidden(
-                "this fleet sends no email, so only an admin of the organization can invite guests",
+                "this fleet has no mail configured, so only an admin of the organization can invite guests",
             ));
         }
 

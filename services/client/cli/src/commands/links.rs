@@ -328,6 +328,13 @@ mod tests {
     }
 
     #[test]
+    fn an_invitation_in_a_folder_is_left_to_the_operator() {
+        let invitations = json!([{"email": "bob@example.com", "invitation_folder": "/data/mail"}]);
+        let text = describe_sharing(&link(&json!({"invitations": invitations})));
+        assert!(text.ends_with("Its operator finds the invitation there:\n/data/mail"), "{text}");
+    }
+
+    #[test]
     fn each_invitation_code_follows_its_guest() {
         let invitations = json!([
             {"email": "bob@example.com", "invitation": "rsi_1"},

@@ -159,7 +159,8 @@ pub(super) fn describe_delivery(code: Option<&str>, folder: Option<&str>) -> Str
         (Some(code), _) => format!("Send this code to them, for `{ACCEPT_INVITATION}`:\n{code}"),
         (None, Some(folder)) => {
             format!(
-                "This fleet sends no email. The invitation is in this folder on the manager's machine:\n{folder}"
+                "This fleet writes its email to a folder on the manager's machine. Its operator finds the invitation \
+                 there:\n{folder}"
             )
         }
         (None, None) => "The invitation was sent by email.".to_owned(),

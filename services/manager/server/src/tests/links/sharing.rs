@@ -52,6 +52,7 @@ async fn a_guest_gets_the_link_and_nothing_else(site: &mut Site) {
     );
 
     let code = take_code(&outbox, GUS);
+    assert!(!shared.to_string().contains(code.as_str()), "a developer has got the code: {shared}");
     let invitation =
         shop.send(&Anonymous, "POST", "/api/v1/invitations/lookup", json!({"invitation": code})).await;
     assert_eq!([invitation.text("role"), invitation.text("link_url")], ["guest", url.as_str()]);
