@@ -1,12 +1,13 @@
 //! Command-line definitions for `roadstead link` and `roadstead fleet link`.
 
+use std::convert::Infallible;
 use std::time::Duration;
 
 use base_ids::Slug;
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
 use fleet_model::ClusterRef;
-use fleet_model::link::{LinkTarget, share_principal};
+use fleet_model::link::{LinkTarget, MAX_NAME_BYTES, share_principal};
 
 use super::{Changes, ClusterArgs, Destroys, OrgArgs, OutputArgs, Reads, YesArg, examples, parse_duration};
 
@@ -38,6 +39,7 @@ pub enum LinkCommand {
         #[command(flatten)]
         target: ClusterArgs<Reads>,
         /// Name of the link
+        #[arg(value_parser = parse_name)]
         name: Slug,
         #[command(flatten)]
         output_args: OutputArgs,
@@ -64,6 +66,7 @@ pub enum LinkCommand {
         #[command(flatten)]
         target: ClusterArgs<Reads>,
         /// Name of the link
+        #[arg(value_parser = parse_name)]
         name: Slug,
         /// Lifetime of the token, at most 12h. Default: 1h
         #[arg(long, value_parser = parse_duration, value_name = "TIME")]
@@ -77,6 +80,7 @@ pub enum LinkCommand {
         #[command(flatten)]
         target: ClusterArgs<Destroys>,
         /// Name of the link
+        #[arg(value_parser = parse_name)]
         name: Slug,
         #[command(flatten)]
         yes_arg: YesArg,
@@ -88,12 +92,13 @@ pub struct CreateLinkArgs {
     #[command(flatten)]
     pub target: ClusterArgs<Changes>,
     /// Name of the link, with which its host name begins
+    #[arg(value_parser = parse_name)]
     pub name: Slug,
     /// Service to which the link leads. The port is a number or a name
     #[arg(long, value_name = "NAMESPACE/SERVICE:PORT")]
     pub service: LinkTarget,
     /// Host header to send, such as the name that an ingress controller's routes expect. Default: the link's host name
-    #[arg(long, value_name = "HOST")]
+    #[arg(long, value_parser = parse_host_header, value_name = "HOST")]
     pub host_header: Option<String>,
     /// Let anyone open the link without signing in. Requires admin rights on the cluster
     #[arg(long)]
@@ -110,12 +115,13 @@ pub struct UpdateLinkArgs {
     #[command(flatten)]
     pub target: ClusterArgs<Changes>,
     /// Name of the link
+    #[arg(value_parser = parse_name)]
     pub name: Slug,
     /// Service to which the link leads. The port is a number or a name
     #[arg(long, value_name = "NAMESPACE/SERVICE:PORT")]
     pub service: Option<LinkTarget>,
     /// Host header to send, such as the name that an ingress controller's routes expect
-    #[arg(long, value_name = "HOST")]
+    #[arg(long, value_parser = parse_host_header, value_name = "HOST")]
     pub host_header: Option<String>,
     /// Send the link's own host name again
     #[arg(long, conflicts_with = "host_header")]
@@ -135,6 +141,7 @@ pub struct ShareArgs {
     #[command(flatten)]
     pub target: ClusterArgs<Changes>,
     /// Name of the link
+    #[arg(value_parser = parse_name)]
     pub name: Slug,
     /// Email addresses, or sso:NAME for people who use single sign-on
     #[arg(required = true, value_parser = parse_person, value_name = "EMAIL")]
@@ -182,9 +189,38 @@ pub enum FleetLinkCommand {
     },
 }
 
+/// A link's name is shorter than other names, because it shares a DNS label with that of its cluster.
+fn parse_name(text: &str) -> Result<Slug, String> {
+    let name = text.parse::<Slug>().ok().filter(|_| text.len() <= MAX_NAME_BYTES && !text.contains("--"));
+    name.ok_or_else(|| {
+        format!(
+            "must be 1 to {MAX_NAME_BYTES} lowercase letters, digits and single hyphens, starting with a letter and \
+             not ending in a hyphen"
+        )
+    })
+}
+
+/// Host names are case-insensitive, and the manager accepts only lowercase.
+fn parse_host_header(text: &str) -> Result<String, Infallible> {
+    Ok(text.to_ascii_lowercase())
+}
+
 /// Returns the form that the manager stores, so that `unshare` finds a person in any spelling.
 fn parse_person(text: &str) -> Result<String, String> {
     share_principal(text).ok_or_else(|| {
         "must be an email address, or sso:NAME for a person who uses single sign-on".to_owned()
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_invalid_name_is_told_the_limit_of_links() {
+        assert!(parse_name(&"a".repeat(30)).is_ok());
+        for name in ["Web".to_owned(), "web--shop".to_owned(), "a".repeat(31)] {
+            assert!(parse_name(&name).unwrap_err().contains("1 to 30"), "{name}");
+        }
+    }
 }

@@ -279,6 +279,7 @@ mod tests {
         for (options, expected) in [
             ("--service web/api:http", Some(json!({"target": target}))),
             ("--host-header shop.example.com", Some(json!({"host_header": "shop.example.com"}))),
+            ("--host-header App.Example.COM", Some(json!({"host_header": "app.example.com"}))),
             ("--no-host-header", Some(json!({"host_header": null}))),
             ("--public", Some(json!({"public": true}))),
             ("--private", Some(json!({"public": false}))),
