@@ -461,21 +461,21 @@ impl ManagerDb {
         let stored: Option<StoredSpec> = self.one(select).await?;
         let Some(stored) = stored.filter(|stored| stored.spec == before.spec) else { return Ok(false) };
         let update =
-                sql("UPDATE clusters SET name = $4, labels = $5, deletion_protection = $7, isolation = $9,
-                         spec = $11, generation = generation + 1
-                     WHERE id = $1 AND name = $2 AND labels = $3 AND deletion_protection = $6 AND isolation = $8
-                         AND spec = $10 AND state <> 'deleting' AND deleted_ms IS NULL")
-                .bind(before.id)
-                .bind(&before.name)
-                .bind(to_json(&before.labels))
-                .bind(&after.name)
-                .bind(to_json(&after.labels))
-                .bind(before.deletion_protection)
-                .bind(after.deletion_protection)
-                .bind(before.isolation.as_str())
-                .bind(after.isolation.as_str())
-                .bind(stored.json.clone())
-                .bind(after.spec.merged_into(&stored.json));
+            sql("UPDATE clusters SET name = $4, labels = $5, deletion_protection = $7, isolation = $9,
+                     spec = $11, generation = generation + 1
+                 WHERE id = $1 AND name = $2 AND labels = $3 AND deletion_protection = $6 AND isolation = $8
+                     AND spec = $10 AND state <> 'deleting' AND deleted_ms IS NULL")
+            .bind(before.id)
+            .bind(&before.name)
+            .bind(to_json(&before.labels))
+            .bind(&after.name)
+            .bind(to_json(&after.labels))
+            .bind(before.deletion_protection)
+            .bind(after.deletion_protection)
+            .bind(before.isolation.as_str())
+            .bind(after.isolation.as_str())
+            .bind(stored.json.clone())
+            .bind(after.spec.merged_into(&stored.json));
 
         let forbids_public_links =
             |cluster: &Cluster| cluster.spec.settings.confinement.internal_load_balancers;

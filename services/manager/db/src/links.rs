@@ -304,12 +304,17 @@ impl ManagerDb {
         let mut tx = self.begin().await?;
         touch_cluster(&mut tx, link.cluster_id).await?;
         let write = match reason {
-            Some(reason) => sql("INSERT INTO disabled_links (label, cluster_id, reason, link_id, name, created_by, created_ms)
+            Some(reason) => sql("INSERT INTO disabled_links
+                     (label, cluster_id, reason, link_id, name, created_by, created_ms)
                  VALUES ($1, $2, $3, $4, $5, $6, $7)
                  ON CONFLICT (label) DO UPDATE SET reason = excluded.reason")
             .bind(&link.label)
             .bind(link.cluster_id)
-            .bind(reason).bind(link.id).bind(&link.name).bind(&link.created_by).bind(link.created_at),
+            .bind(reason)
+            .bind(link.id)
+            .bind(&link.name)
+            .bind(&link.created_by)
+            .bind(link.created_at),
             None => sql("DELETE FROM disabled_links WHERE label = $1").bind(&link.label),
         };
         tx.run(write).await?;
