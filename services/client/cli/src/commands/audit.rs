@@ -53,7 +53,9 @@ fn result_cell(status: &Value) -> String {
 /// Says whom or what a management event is about, and what has changed.
 fn details_cell(event: &Value) -> String {
     if let Some(refusal) = event["refusal"].as_str() {
-        return refusal.to_owned();
+        return event["target"]
+            .as_str()
+            .map_or_else(|| refusal.to_owned(), |target| format!("{target}: {refusal}"));
     }
     let target = event["target"].as_str().map(str::to_owned);
     let role = event["previous"]["role"].as_str().map(|role| format!("(was {role})"));
@@ -297,5 +299,12 @@ mod tests {
         ] {
             assert_eq!((SINK_COLUMNS.row)(&sink)[0], kind);
         }
+    }
+
+    #[test]
+    fn a_refusal_follows_its_target() {
+        assert_eq!(details_cell(&json!({"refusal": "no rights"})), "no rights");
+        let event = json!({"refusal": "no rights", "target": "web"});
+        assert_eq!(details_cell(&event), "web: no rights");
     }
 }
