@@ -7,7 +7,7 @@ import { accept, apiOf, findCustomer, join } from "./people.mjs";
 import { button, card, field, goTo, link, row, settled, submitDialog } from "./steps.mjs";
 
 /** The buttons that only read. */
-const READING_BUTTONS = /^(Copy|Details|Load more|Search|Show)/;
+const READING_BUTTONS = /^(Find$|Copy|Details|Load more|Search|Show)/;
 
 await runArea((area) => {
   const { page, url, checkPage } = area;

@@ -37,11 +37,11 @@ pub struct UpArgs {
     /// Listen address of the manager's REST API and the console
     #[arg(long, default_value = "127.0.0.1:8443", value_name = "IP:PORT")]
     pub manager: SocketAddr,
-    /// Listen address of the edge, which serves links at http://NAME.links.localhost:PORT. Default: the address of the
+    /// Listen address of the edge, which serves links below `links.localhost`. Default: the address of the
     /// last start, or else a free port of 127.0.0.1
     #[arg(long, value_name = "IP:PORT")]
     pub links: Option<SocketAddr>,
-    /// Origin of links, such as https://apps.example.net, for edges that you join yourself. No edge is then started
+    /// Origin of links, such as `https://apps.example.net`, for edges that you join yourself. No edge then starts
     #[arg(long, conflicts_with = "links", value_name = "URL")]
     pub link_origin: Option<LinkOrigin>,
     /// Directory for all state of the fleet. Created if missing
