@@ -420,6 +420,12 @@ async fn a_report_is_stored_and_checked(site: &mut Site) {
         organization_id: fixture.red.to_string(),
         sent_bytes,
     };
+    // Bytes are recorded only for a cluster that is on the bill, and the meter runs in the background.
+    let is_metered = async || {
+        let intervals = sql("SELECT COUNT(*) AS n FROM usage_intervals WHERE resource = 'control_plane'");
+        state.db.one::<CountRow>(intervals).await.unwrap().is_some_and(|count| count.0 > 0)
+    };
+    WAIT.assert("the cluster is metered", is_metered).await;
     for sent_bytes in [100, 100, 250] {
         client.report_edge(ReportEdgeRequest { usage: vec![usage(sent_bytes)], ..valid() }).await.unwrap();
     }
