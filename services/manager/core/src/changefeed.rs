@@ -119,7 +119,7 @@ impl ChangeFeed {
     }
 
     pub fn notify_batch(&self, batch: FeedBatch) {
-        // Sending fails only if nobody has subscribed.
+        // Sending fails only if there is no subscriber.
         let _ = self.batches.0.send(batch);
     }
 

@@ -32,8 +32,8 @@ impl LinkSessionKind {
         }
     }
 
-    /// Returns the number that one principal can have in one cluster. Another one replaces the oldest, so that nobody
-    /// can use up the cluster's share. The jobs of a pipeline have one principal.
+    /// Returns the number that one principal can have in one cluster. Another one replaces the oldest, so that one
+    /// principal cannot use up the cluster's share. The jobs of a pipeline have one principal.
     pub fn max_per_principal(self) -> i64 {
         match self {
             LinkSessionKind::Code | LinkSessionKind::Browser => 10,

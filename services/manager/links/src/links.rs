@@ -193,7 +193,7 @@ impl<'a> ClusterLinkAccess<'a> {
             .map(drop)
     }
 
-    /// Invites the new guests and then runs `store`, which writes the link `id`. After a failure, nobody stays invited.
+    /// Invites the new guests and then runs `store`, which writes the link `id`. A failure withdraws the invitations.
     async fn store_with(
         &self,
         mut shares: NewShares<'_>,

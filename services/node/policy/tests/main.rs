@@ -437,7 +437,7 @@ fn links_are_treated_alike_from_this_node_and_from_another() {
         lab.node.expect("10.244.1.2:80", "a");
     }
 
-    // A rule for links admits nobody else.
+    // A rule for links admits no other source.
     lab.set_policies(&[from(json!([links]))]);
     lab.expect("b!a r!a o!a");
 

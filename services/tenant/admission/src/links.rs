@@ -1,6 +1,6 @@
 //! LinkProtection: lets only the link controller decide which edges the nodes dial, and where they lead visitors.
 //!
-//! Nodes follow these ConfigMaps at once, so it would be too late to undo an edit. A deletion gives nobody access, and
+//! Nodes follow these ConfigMaps at once, so it would be too late to undo an edit. A deletion grants no access, and
 //! is undone.
 
 use api_helpers::links::is_node_config_map;

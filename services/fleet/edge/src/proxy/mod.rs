@@ -43,7 +43,7 @@ impl RequestKind {
         let headers = request.headers();
         let content_type = headers.get(CONTENT_TYPE).map_or(&[][..], HeaderValue::as_bytes);
 
-        // Any other upgrade, such as h2c, would let a visitor send further requests whose headers nobody checks.
+        // Any other upgrade, such as h2c, would let a visitor send further requests with unchecked headers.
         if request.version() == Version::HTTP_11 && *request.method() == Method::GET && is_websocket(headers)
         {
             RequestKind::WebSocket
