@@ -9,7 +9,7 @@ mod target;
 
 use base_ids::{LinkId, Slug};
 use jiff::Timestamp;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, de};
 use utoipa::ToSchema;
 
 pub use self::label::{cluster_part, host_label};
@@ -134,6 +134,7 @@ pub struct PreviewLink {
 #[serde(deny_unknown_fields)]
 pub struct CreateLink {
     /// The start of the host name. It must not contain `--`.
+    #[serde(deserialize_with = "link_name")]
     #[schema(value_type = String, max_length = 30, pattern = "^[a-z][a-z0-9]*(-[a-z0-9]+)*$")]
     pub name: Slug,
     pub target: LinkTarget,
@@ -282,6 +283,17 @@ impl CreateLink {
     }
 }
 
+/// Like the parser of a [`Slug`], whose error would state a higher limit.
+fn link_name<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Slug, D::Error> {
+    let name = String::deserialize(deserializer)?;
+    name.parse().map_err(|_| {
+        de::Error::custom(format!(
+            "{name:?} is not a link's name: 1 to {MAX_NAME_BYTES} lowercase letters, digits and '-', starting with a \
+             letter, not ending in '-'"
+        ))
+    })
+}
+
 fn is_host_header(host: &str) -> bool {
     let is_canonical =
         |address: HostPort| HostPort::is_dns_name(address.host()) && address.to_string() == host;
@@ -303,6 +315,12 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn a_malformed_name_is_refused_with_the_limit_of_links() {
+        let error = serde_json::from_value::<CreateLink>(json!({"name": "Web"})).unwrap_err();
+        assert!(error.to_string().contains("1 to 30 lowercase"), "{error}");
+    }
 
     #[test]
     fn names_the_invalid_field_of_a_request() {
