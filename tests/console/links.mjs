@@ -104,6 +104,25 @@ await runArea(({ browser, page, url, apply, open, sidebar, expectResponse, check
       },
     ],
     [
+      "a script on a link cannot plant a sign-in's cookies, although links use plain HTTP",
+      async () => {
+        const hosts = [address, address.replace(/\/\/[^.]+/, "//sign-in")];
+        const cookies = async () => (await guest.context().cookies()).filter(({ name }) => name.includes("-link-"));
+        const before = await cookies();
+        assert.ok(hosts.every((host) => before.some(({ domain }) => domain === new URL(host).hostname)));
+
+        await guest.evaluate(
+          (names) => {
+            const parent = location.hostname.replace(/^[^.]+\./, "");
+            // biome-ignore lint/suspicious/noDocumentCookie: A hostile page would use it.
+            for (const name of names) document.cookie = `${name}=planted; Domain=${parent}; Path=/; Secure`;
+          },
+          before.map(({ name }) => name),
+        );
+        assert.deepEqual(await cookies(), before);
+      },
+    ],
+    [
       "an address with a foreign host leads nowhere",
       async () => {
         await guest.goto(`${url}/links/open?host=other.localhost&challenge=${"a".repeat(43)}&next=%2F`);

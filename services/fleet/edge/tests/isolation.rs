@@ -156,6 +156,27 @@ async fn a_private_link_refuses_the_pages_of_other_clusters() {
 }
 
 #[tokio::test]
+async fn only_its_cluster_may_frame_a_private_page() {
+    let lab = Lab::start().await;
+    let web_cookie = cookie("ann", WEB);
+    let page = [
+        ("cookie", web_cookie.as_str()),
+        ("x-respond", "content-type: Text/HTML; charset=utf-8"),
+        ("x-respond", "content-security-policy: frame-ancestors *"),
+    ];
+
+    let reply = lab.get(&url(WEB, "/"), &page).await;
+    let policies = reply.header("content-security-policy");
+    assert_eq!(policies[0], "frame-ancestors *");
+    let ancestors: Vec<&str> = policies[1].strip_prefix("frame-ancestors ").unwrap().split(' ').collect();
+    assert!(ancestors.contains(&"https://api--shop.apps.example.net"), "{ancestors:?}");
+    assert!(ancestors.iter().all(|ancestor| ancestor.ends_with("--shop.apps.example.net")), "{ancestors:?}");
+
+    let public = lab.get(&url(SITE, "/"), &page).await;
+    assert_eq!(public.header("content-security-policy"), ["frame-ancestors *"]);
+}
+
+#[tokio::test]
 async fn a_preflight_passes_only_from_the_cluster_and_reveals_only_cors_headers() {
     let lab = Lab::start().await;
     let mut client = lab.client(Protocol::Http2).await;

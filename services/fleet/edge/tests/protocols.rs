@@ -234,7 +234,7 @@ async fn plain_http_serves_only_an_origin_below_localhost() {
     let reply = lab.get(frame, &[]).await;
     assert!(reply.text.contains("http://sign-in.links.localhost:8080/.roadstead/start?"), "{reply:?}");
     let cookie = reply.header("set-cookie")[0];
-    assert!(cookie.starts_with("roadstead-link-verifier=") && !cookie.contains("Secure"), "{cookie}");
+    assert!(cookie.starts_with("__Host-roadstead-link-verifier=") && cookie.contains("; Secure"), "{cookie}");
 
     lab.change_table(|table| table.site.as_mut().unwrap().origin = "https://apps.example.net".to_owned())
         .await;

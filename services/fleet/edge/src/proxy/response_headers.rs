@@ -1,11 +1,14 @@
 //! Rewrites a response's headers for the visitor. They must not affect other links, lead to a host that one of
 //! the cluster's applications believes to be, or let a cache hand private content to others.
 
-use http::header::{ALT_SVC, CACHE_CONTROL, CONTENT_LOCATION, LOCATION, REFRESH, SET_COOKIE, VARY};
+use http::header::{
+    ALT_SVC, CACHE_CONTROL, CONTENT_LOCATION, CONTENT_SECURITY_POLICY, CONTENT_TYPE, LOCATION, REFRESH,
+    SET_COOKIE, VARY,
+};
 use http::{HeaderMap, HeaderName, HeaderValue};
 
 use crate::proxy::request_headers::{list_items, remove_hop_by_hop, remove_where};
-use crate::table::{Admission, Destination, Link, Site};
+use crate::table::{Admission, ClusterRoutes, Destination, Link, Site};
 use crate::visitors::cookies::{self, strip_prefix_in_any_case};
 
 static CLEAR_SITE_DATA: HeaderName = HeaderName::from_static("clear-site-data");
@@ -71,6 +74,10 @@ pub(crate) fn rewrite(headers: &mut HeaderMap, destination: Destination<'_>, aud
         map_redirects(headers, &links);
     }
 
+    if !route.is_public {
+        forbid_foreign_frames(headers, cluster);
+    }
+
     // A browser has one cache for all pages of a site. Without `Vary`, another cluster's page could load from it what
     // the edge would refuse.
     match audience {
@@ -98,6 +105,20 @@ fn protect_neighbors(headers: &mut HeaderMap, names: &LinkNames<'_>) {
     }
 
     replace_each(headers, SET_COOKIE, |line| confine_cookie(line, names));
+}
+
+/// Lets only the cluster's links show a page in a frame. The edge cannot recognize a frame's request once the link's
+/// service worker has passed it on. Browsers enforce this policy beside those of the application.
+fn forbid_foreign_frames(headers: &mut HeaderMap, cluster: &ClusterRoutes) {
+    let content_type = headers.get(CONTENT_TYPE).map_or(&[][..], HeaderValue::as_bytes);
+    if strip_prefix_in_any_case(content_type, "text/html").is_none() {
+        return;
+    }
+
+    let urls: Vec<&str> = cluster.routes.iter().map(|route| route.link.url.as_str()).collect();
+    if let Ok(policy) = HeaderValue::try_from(format!("frame-ancestors {}", urls.join(" "))) {
+        headers.append(CONTENT_SECURITY_POLICY, policy);
+    }
 }
 
 /// Replaces each value of a header, or removes it for `None`.

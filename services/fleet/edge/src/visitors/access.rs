@@ -92,8 +92,7 @@ pub(crate) fn cookie_session<'a>(
     headers: &HeaderMap,
     now_ms: i64,
 ) -> Option<&'a Arc<Session>> {
-    cookies::values(headers, destination.site, Cookie::Session)
-        .find_map(|token| find_session(destination, token, now_ms))
+    cookies::values(headers, Cookie::Session).find_map(|token| find_session(destination, token, now_ms))
 }
 
 fn find_session<'a>(destination: Destination<'a>, token: &str, now_ms: i64) -> Option<&'a Arc<Session>> {

@@ -1,14 +1,13 @@
 //! The edge's own cookies. Applications can neither read nor set them.
 //!
-//! With HTTPS, the prefix `__Host-` makes browsers refuse a cookie of that name from a neighbor. Headers are handled as
-//! bytes, because an application's cookies need not be ASCII.
+//! The prefix `__Host-` makes browsers refuse a cookie of that name from a neighbor. It needs a secure origin, and plain
+//! HTTP below `.localhost` counts as one. Headers are handled as bytes, because an application's cookies need not be
+//! ASCII.
 
 use std::borrow::Cow;
 
 use http::header::{COOKIE, SET_COOKIE};
 use http::{HeaderMap, HeaderValue};
-
-use crate::table::Site;
 
 const HOST_PREFIX: &str = "__Host-";
 const NAME_PREFIX: &str = "roadstead-link-";
@@ -29,14 +28,12 @@ pub(crate) enum Cookie<'a> {
 }
 
 impl Cookie<'_> {
-    fn name(self, site: &Site) -> Cow<'static, str> {
-        let for_site =
-            |name: &'static str| if site.origin.is_https() { name } else { &name[HOST_PREFIX.len()..] };
+    fn name(self) -> Cow<'static, str> {
         match self {
-            Cookie::Session => for_site("__Host-roadstead-link-session").into(),
-            Cookie::Verifier => for_site("__Host-roadstead-link-verifier").into(),
-            Cookie::Siblings => for_site("__Host-roadstead-link-siblings").into(),
-            Cookie::Pending(label) => format!("{}{label}", for_site("__Host-roadstead-link-pending-")).into(),
+            Cookie::Session => "__Host-roadstead-link-session".into(),
+            Cookie::Verifier => "__Host-roadstead-link-verifier".into(),
+            Cookie::Siblings => "__Host-roadstead-link-siblings".into(),
+            Cookie::Pending(label) => format!("__Host-roadstead-link-pending-{label}").into(),
         }
     }
 }
@@ -50,34 +47,29 @@ fn pairs(headers: &HeaderMap) -> impl Iterator<Item = &[u8]> {
 /// Returns the values of `cookie` in a request.
 pub(crate) fn values<'a>(
     headers: &'a HeaderMap,
-    site: &Site,
     cookie: Cookie<'_>,
 ) -> impl Iterator<Item = &'a str> + use<'a> {
-    let name = cookie.name(site);
+    let name = cookie.name();
     let values =
         pairs(headers).filter_map(move |pair| pair.strip_prefix(name.as_bytes())?.strip_prefix(b"="));
     values.filter_map(|value| str::from_utf8(value).ok()).take(MAX_VALUES)
 }
 
 /// Adds cookies to a response.
-pub(crate) struct CookieJar<'a> {
-    pub(crate) site: &'a Site,
+pub(crate) struct CookieJar {
     pub(crate) max_age_seconds: i64,
     /// Set if a page of another site gets the response. Browsers that block third-party cookies accept partitioned
     /// ones. Links are separate sites once their domain is on the Public Suffix List.
     pub(crate) is_partitioned: bool,
 }
 
-impl CookieJar<'_> {
+impl CookieJar {
     pub(crate) fn set(&self, headers: &mut HeaderMap, cookie: Cookie<'_>, value: &str) {
         // `SameSite` cannot tell one cluster's links from another's, so `access` checks the origin instead.
-        let scope = match (self.site.origin.is_https(), self.is_partitioned) {
-            (true, true) => "Secure; SameSite=None; Partitioned",
-            (true, false) => "Secure; SameSite=None",
-            (false, _) => "SameSite=Lax",
-        };
-        let name = cookie.name(self.site);
-        let line = format!("{name}={value}; Path=/; Max-Age={}; HttpOnly; {scope}", self.max_age_seconds);
+        let scope = if self.is_partitioned { "SameSite=None; Partitioned" } else { "SameSite=None" };
+        let name = cookie.name();
+        let line =
+            format!("{name}={value}; Path=/; Max-Age={}; HttpOnly; Secure; {scope}", self.max_age_seconds);
         if let Ok(line) = HeaderValue::try_from(line) {
             headers.append(SET_COOKIE, line);
         }

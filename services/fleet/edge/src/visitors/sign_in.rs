@@ -77,7 +77,7 @@ pub(crate) fn ticket_for_new_siblings<'a>(
     headers: &'a HeaderMap,
     now_ms: i64,
 ) -> Option<&'a str> {
-    let values = cookies::values(headers, destination.site, Cookie::Siblings);
+    let values = cookies::values(headers, Cookie::Siblings);
     let known: Vec<(&str, &str)> = values.filter_map(|value| value.split_once('.')).collect();
     if known.is_empty() || siblings(destination, session, now_ms).is_empty() {
         return None;
@@ -181,10 +181,9 @@ impl Step<'_> {
             ("challenge", &challenge_of(&pending)),
             ("next", &self.next()),
         ]);
-        let site = self.destination.site;
-        let console_url = site.settings.console_url.trim_end_matches('/');
+        let console_url = self.destination.site.settings.console_url.trim_end_matches('/');
         let mut response = pages::redirect(format!("{console_url}/links/open?{query}"));
-        let jar = CookieJar { site, max_age_seconds: MAX_SESSION_SECONDS.into(), is_partitioned: false };
+        let jar = CookieJar { max_age_seconds: MAX_SESSION_SECONDS.into(), is_partitioned: false };
         jar.set(response.headers_mut(), Cookie::Pending(&link.label), &pending);
         response
     }
@@ -278,7 +277,6 @@ impl Step<'_> {
 
         // A link's own image comes back by way of the sign-in host, which may be another site.
         let jar = CookieJar {
-            site: self.destination.site,
             max_age_seconds: MAX_SESSION_SECONDS.into(),
             is_partitioned: self.header("sec-fetch-site") != Some("same-site"),
         };
@@ -291,9 +289,8 @@ impl Step<'_> {
         self.session_jar(session).set(headers, Cookie::Siblings, &format!("{digest}.{ticket}"));
     }
 
-    fn session_jar(&self, session: &Session) -> CookieJar<'_> {
+    fn session_jar(&self, session: &Session) -> CookieJar {
         CookieJar {
-            site: self.destination.site,
             max_age_seconds: session.expires_at_ms.saturating_sub(self.now_ms) / 1000 + 1,
             is_partitioned: self.header("sec-fetch-site") == Some("cross-site"),
         }
@@ -330,7 +327,7 @@ impl Step<'_> {
 
     /// Returns the well-formed values of a cookie.
     fn secrets(&self, cookie: Cookie<'_>) -> impl Iterator<Item = &str> {
-        cookies::values(&self.head.headers, self.destination.site, cookie).filter(|value| is_secret(value))
+        cookies::values(&self.head.headers, cookie).filter(|value| is_secret(value))
     }
 
     fn secret_parameter(&self, name: &str) -> Option<String> {
