@@ -64,6 +64,32 @@ check_confined() {
     expect 'all cells, gateways and edges' sh -c 'roadstead fleet status || true'
 }
 
+# Needs port 443, so it runs before the gateway joins.
+edge_service() {
+    step 'an edge joins as a service, once its user can read the certificate'
+    install -d -m 0750 -g roadstead-edge /etc/roadstead/links
+    openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=links \
+        -addext 'subjectAltName=DNS:*.apps.example.test' -keyout /root/privkey.pem -out /root/fullchain.pem
+    join="$(roadstead fleet token create --role edge --zone a) --name edge-1 --advertise 10.0.2.15"
+    install -m 0600 /root/fullchain.pem /root/privkey.pem /etc/roadstead/links
+    expect 'the user roadstead-edge cannot read' sh -c "$join || true"
+    install -m 0640 -g roadstead-edge /root/fullchain.pem /root/privkey.pem /etc/roadstead/links
+    sh -c "$join"
+
+    expect '^enabled$' systemctl is-enabled roadstead-edge
+    expect '^roadstead-edge$' stat -c %U /var/lib/roadstead-edge
+    expect 'advertise: .*10.0.2.15:7444' runuser -u roadstead-edge -- cat /etc/roadstead/edge.yaml
+    # The state 0A is LISTEN, and the fourth column after it has the socket's user.
+    for port in 443 7444 9444; do
+        expect ":$(printf %04X $port) 0+:0000 0A( +[^ ]+){3} +$(id -u roadstead-edge) " cat /proc/net/tcp /proc/net/tcp6
+    done
+    check_confined roadstead-edge
+    expect 'Permission denied' sh -c 'runuser -u roadstead-gateway -- wc -c /etc/roadstead/links/privkey.pem || true'
+
+    systemctl disable --now roadstead-edge
+    roadstead fleet remove edge edge-1 --yes
+}
+
 # Needs the Service `web`.
 agent_restarts() {
     step 'a restart, a stop and a kill of the agent disturb neither the lookups nor the log of a pod'
@@ -200,6 +226,7 @@ first_boot() {
         >/etc/roadstead/manager.yaml
     roadstead fleet init --install
     expect 'was already running' roadstead fleet init --install
+    edge_service
     for role in cell gateway; do
         sh -c "$(roadstead fleet token create --role $role --zone a)"
     done

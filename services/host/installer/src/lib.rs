@@ -414,6 +414,29 @@ mod tests {
     }
 
     #[test]
+    fn an_edge_may_bind_port_443_and_no_other_member_sees_its_certificate() {
+        let edge = ServiceUnit::Role(FleetRole::Edge).text();
+        for setting in ["CapabilityBoundingSet", "AmbientCapabilities"] {
+            assert!(edge.contains(&format!("\n{setting}=CAP_NET_BIND_SERVICE\n")), "{setting}");
+        }
+
+        let hides = |service: ServiceUnit, path: &str| {
+            let lists = service.text().lines().filter_map(|line| line.strip_prefix("InaccessiblePaths="));
+            lists.flat_map(str::split_whitespace).any(|hidden| hidden.strip_prefix('-') == Some(path))
+        };
+        for (service, hides_certificate) in [
+            (ServiceUnit::Role(FleetRole::Edge), false),
+            (ServiceUnit::Role(FleetRole::Gateway), true),
+            (ServiceUnit::Role(FleetRole::Cell), true),
+            (ServiceUnit::Role(FleetRole::Provider), true),
+            (ServiceUnit::Dedicated(1), true),
+        ] {
+            assert_eq!(hides(service, "/etc/roadstead/links"), hides_certificate, "{service:?}");
+            assert!(hides(service, "/etc/roadstead/fleet.key"), "{service:?}");
+        }
+    }
+
+    #[test]
     fn a_dedicated_cell_has_its_own_user_and_limits_and_all_hardening_of_a_cell() {
         let service = ServiceUnit::Dedicated(7);
         let text = service.text().replace("%i", "7");
