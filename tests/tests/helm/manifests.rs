@@ -1,9 +1,12 @@
 //! Tests the chart's values and manifests, without running a pod.
 
+use std::fs;
 use std::path::Path;
+use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use dev_testkit::Kubectl;
+use serde_json::{Value, json};
 
 use super::{CHART, PRODUCTION_VALUES, TIMEOUT, create_restricted_namespace, helm};
 use crate::transfer::stock::StockControlPlane;
@@ -86,6 +89,62 @@ fn edges_are_optional_and_each_has_its_own_address_for_nodes() -> Result<()> {
     let same_address = "--set=edge.instances[1].nodeAddress=edge-0.example.com:7444";
     let error = render(home.path(), &[PRODUCTION_VALUES, EVERYTHING, same_address]).err();
     ensure!(format!("{error:?}").contains("a nodeAddress of its own"), "{error:?}");
+    Ok(())
+}
+
+/// Returns the pod template of the StatefulSet `name`.
+fn pod_template(manifests: &str, name: &str) -> Result<Value> {
+    let header = format!("kind: StatefulSet\nmetadata:\n  name: {name}\n");
+    let document = manifests.split("\n---\n").find(|document| document.contains(&header));
+    let mut set: Value = base_yaml::from_str(document.with_context(|| format!("no StatefulSet {name}"))?)?;
+    Ok(set["spec"]["template"].take())
+}
+
+/// Returns the content of a file in a pod's `/etc/roadstead`.
+fn config_file<'a>(template: &'a Value, name: &str) -> Result<&'a str> {
+    let content = &template["metadata"]["annotations"][format!("roadstead.dev/{name}")];
+    content.as_str().with_context(|| format!("the pod has no file {name}"))
+}
+
+#[test]
+#[ignore = "needs Helm; run `cargo xtask test --system`"]
+fn an_edge_pod_may_enroll_and_the_program_accepts_its_configuration() -> Result<()> {
+    let home = tempfile::tempdir()?;
+    let manifests = render(home.path(), &[PRODUCTION_VALUES, EVERYTHING])?;
+    let edge = pod_template(&manifests, "fleet-edge")?;
+    let manager = pod_template(&manifests, "fleet-manager")?;
+
+    let manager_config: Value = base_yaml::from_str(config_file(&manager, "manager.yaml")?)?;
+    let account = edge["spec"]["serviceAccountName"].as_str().context("the pod has no service account")?;
+    ensure!(manager_config["kubernetes"]["serviceAccounts"][account] == json!({"role": "edge"}));
+    let join = &edge["spec"]["initContainers"][0]["args"];
+    ensure!(join[1] == "join" && join[2] == "edge", "{join}");
+
+    // A temporary directory stands for the container's root. The init container creates the data directory.
+    let root = format!("{}/root", home.path().display());
+    let container = &edge["spec"]["containers"][0];
+    for mount in container["volumeMounts"].as_array().context("the container has no mounts")? {
+        fs::create_dir_all(format!("{root}{}", mount["mountPath"].as_str().context("no mountPath")?))?;
+    }
+    fs::create_dir(format!("{root}/var/lib/roadstead/data"))?;
+
+    // The program validates its whole file before it looks for its member, and opens no port without one. Only the
+    // init container reads `edge.yaml`, which therefore needs no address for nodes.
+    let args: Vec<String> = serde_json::from_value(container["args"].clone())?;
+    for (name, expected) in [
+        ("fleet-edge-0", "no edge has joined"),
+        ("fleet-edge-1", "no edge has joined"),
+        ("edge", "set nodes.advertise"),
+    ] {
+        let content = config_file(&edge, &format!("{name}.yaml"))?.replace(": /", &format!(": {root}/"));
+        fs::write(format!("{root}/etc/roadstead/{name}.yaml"), content)?;
+
+        let args =
+            args.iter().map(|arg| arg.replace("$(POD_NAME)", name).replace("=/", &format!("={root}/")));
+        let output = Command::new(dev_testkit::binary_under_test()?).args(args).output()?;
+        let message = String::from_utf8_lossy(&output.stderr);
+        ensure!(message.contains(expected), "{name}: {}: {message}", output.status);
+    }
     Ok(())
 }
 

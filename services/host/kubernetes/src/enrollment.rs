@@ -109,14 +109,18 @@ mod tests {
 
     #[test]
     fn only_a_bound_token_of_a_listed_service_account_is_accepted() {
-        let section = json!({"caConfigMap": "ca", "serviceAccounts": {"cells": {"role": "cell"}}});
+        let section = json!({"caConfigMap": "ca", "serviceAccounts": {
+            "cells": {"role": "cell"}, "gateways": {"role": "gateway"}, "edges": {"role": "edge"},
+        }});
         let section: KubernetesSection = serde_json::from_value(section).unwrap();
         let valid = json!({"authenticated": true, "audiences": [AUDIENCE], "user": {
             "username": "system:serviceaccount:fleet:cells", "extra": {POD_NAME: ["cell-0"], NODE_NAME: ["node-1"]},
         }});
 
         for (path, value, expected) in [
-            ("/authenticated", json!(true), "cell-0 on node-1"),
+            ("/authenticated", json!(true), "cell-0 on node-1 as cell"),
+            ("/user/username", json!("system:serviceaccount:fleet:gateways"), "as gateway"),
+            ("/user/username", json!("system:serviceaccount:fleet:edges"), "as edge"),
             ("/authenticated", json!(false), "the token is neither"),
             ("/audiences", Value::Null, "the token is neither"),
             ("/audiences", json!(["https://kubernetes.default.svc"]), "the token is neither"),
@@ -129,7 +133,7 @@ mod tests {
             *status.pointer_mut(path).unwrap() = value;
             let status = serde_json::from_value(status).unwrap();
             let actual = match find_pod(&status, "fleet", &section) {
-                Ok(pod) => format!("{} on {}", pod.name, pod.node),
+                Ok(pod) => format!("{} on {} as {}", pod.name, pod.node, pod.rule.role),
                 Err(error) => error.to_string(),
             };
             assert!(actual.contains(expected), "{path}: {actual}");

@@ -17,7 +17,7 @@ use super::Harness;
 use super::members::{Machine, assert_refused, enrolled};
 use super::recovery::Site;
 
-scenarios!(with_site: a_pod_enrolls_only_as_itself, a_lost_volume_gives_a_new_member);
+scenarios!(with_site: a_pod_enrolls_only_as_itself, a_lost_volume_gives_a_new_member, an_edge_pod_enrolls_like_a_gateway);
 
 /// Takes a pod's name, such as `cell-0`, as that pod's token.
 struct NamesAsTokens;
@@ -99,5 +99,25 @@ async fn a_lost_volume_gives_a_new_member(site: &mut Site) {
     let old = state.db.cell(old_cell).await.unwrap().unwrap();
     assert!(old.state == CellState::Lost && old.name.as_str().starts_with("replaced-"), "{old:?}");
     assert_eq!(state.db.placements_on(old_cell).await.unwrap().len(), 1);
+    harness.stop().await;
+}
+
+async fn an_edge_pod_enrolls_like_a_gateway(site: &mut Site) {
+    let harness = start(site).await;
+    for (pod, role, name, expected) in [
+        ("stranger", FleetRole::Edge, "edge-0", "not a pod of the fleet"),
+        ("edge-0", FleetRole::Edge, "edge-1", "may enroll only as the edge edge-0"),
+        ("edge-0", FleetRole::Gateway, "edge-0", "may enroll only as the edge edge-0"),
+        ("gateway-0", FleetRole::Edge, "gateway-0", "may enroll only as the gateway gateway-0"),
+    ] {
+        assert_refused(volume(&harness, pod, role, name).await.join().await, expected);
+    }
+
+    let old_edge = run_pod(&harness, FleetRole::Edge, "edge-0").await.id();
+    let new_edge = run_pod(&harness, FleetRole::Edge, "edge-0").await;
+    assert_ne!(new_edge.id(), old_edge);
+    assert_eq!(new_edge.zone(), "of-the-node");
+    let members: Vec<_> = enrolled(&harness).await.iter().map(|member| member.id).collect();
+    assert_eq!(members, [new_edge.id()]);
     harness.stop().await;
 }
