@@ -77,7 +77,7 @@ pub(super) async fn sign_in(
 }
 
 /// Connects `red` to a new issuer, whose group `shop` has the admin role.
-async fn connect_issuer(harness: &Harness, admin: &TestCredentials) -> FakeIssuer {
+pub(super) async fn connect_issuer(harness: &Harness, admin: &TestCredentials) -> FakeIssuer {
     let issuer = FakeIssuer::start().await;
     let provider = json!({"issuer": issuer.url, "client_id": "app", "ca_pem": issuer.server.ca_pem,
         "group_roles": {"shop": "admin"}});

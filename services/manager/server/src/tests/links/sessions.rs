@@ -7,12 +7,14 @@ use manager_links::sessions::redeem_code;
 use serde_json::{Value, json};
 
 use super::{ANN, BOB, GUS, RED, Shop, WEB, host_of};
+use crate::tests::sso::{self, connect_issuer, first_cookie};
 use crate::tests::{Harness, TestCredentials, TestResponse};
 
 scenarios!(
     a_code_works_once_for_its_host_and_its_verifier,
     the_audit_log_names_the_link_of_a_token_and_of_a_refusal,
     a_session_has_the_present_rights_of_its_person,
+    single_sign_on_opens_only_the_shared_link_until_it_is_unshared,
     a_token_opens_one_link_for_a_limited_time,
     a_new_token_replaces_the_oldest_of_its_holder,
 );
@@ -168,6 +170,40 @@ async fn a_session_has_the_present_rights_of_its_person(harness: &Harness) {
     assert_eq!(shop.links_of(admins).await, ["api", "web"]);
     harness.advance(1);
     assert!(shop.links_of(admins).await.is_empty());
+}
+
+async fn single_sign_on_opens_only_the_shared_link_until_it_is_unshared(harness: &Harness) {
+    let shop = Shop::new(harness).await;
+    let pipeline = harness.token(Some(shop.organization), Role::Admin, None, None).await;
+    let issuer = connect_issuer(harness, &pipeline).await;
+    let provider = format!("{RED}/identity-provider");
+    shop.send(&pipeline, "PATCH", &provider, json!({"default_role": "guest"})).await.expect_status(200);
+    let console_session = async |email: &str| {
+        let claims = json!({"sub": email, "email": email, "groups": []});
+        let response = sso::sign_in(harness, &issuer, &claims, "red").await.expect_status(303);
+        let secret = first_cookie(&response).split_once('=').unwrap().1.to_owned();
+        TestCredentials::Cookie(secret, vec![("sec-fetch-site", "same-origin")])
+    };
+
+    // The share is older than its person's first sign-in.
+    let principal = format!("sso:{GUS}");
+    let api = shop.create("api", json!({})).await;
+    let web = shop.create("web", json!({"shared_with": [principal]})).await;
+    let gus = console_session(GUS).await;
+    let session = shop.redeem(&shop.code(&gus, &web).await, &web, VERIFIER).await.unwrap();
+    assert_eq!(shop.links_of(session).await, ["web"]);
+    assert_eq!(shop.routes().await.sessions[0].user, principal);
+    shop.start_sign_in(&gus, &api, "/").await.expect_status(403);
+
+    // Neither another person of the issuer nor an account with the same address has the share.
+    for other in [console_session(BOB).await, harness.member("red", GUS, "guest").await] {
+        shop.start_sign_in(&other, &web, "/").await.expect_status(403);
+    }
+    assert_eq!(shop.links_of(session).await, ["web"]);
+
+    shop.as_admin("PATCH", WEB, json!({"shared_with": []})).await;
+    assert!(shop.routes().await.sessions.is_empty());
+    shop.start_sign_in(&gus, &web, "/").await.expect_status(403);
 }
 
 async fn a_token_opens_one_link_for_a_limited_time(harness: &Harness) {
