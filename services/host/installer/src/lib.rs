@@ -434,6 +434,7 @@ mod tests {
             assert_eq!(hides(service, "/etc/roadstead/links"), hides_certificate, "{service:?}");
             assert!(hides(service, "/etc/roadstead/fleet.key"), "{service:?}");
         }
+        assert!(hides(ServiceUnit::Role(FleetRole::Manager), "/etc/roadstead/links"));
     }
 
     #[test]
