@@ -778,6 +778,7 @@ impl CloudRunner {
         let mut keys = Vec::new();
         {
             let mut state = self.shared.state.lock();
+            let was_synced = state.nodes_synced;
             let mut changed: BTreeSet<String> = BTreeSet::new();
             match update {
                 WatchUpdate::Listed { .. } => {
@@ -809,7 +810,8 @@ impl CloudRunner {
                 WatchUpdate::Event(WatchEvent::Bookmark(_)) => {}
             }
 
-            if !changed.is_empty() {
+            // The side loops also wait for the first list if it is empty.
+            if !changed.is_empty() || state.nodes_synced != was_synced {
                 self.shared.changes.send_replace(());
                 keys.push(WorkKey::Pools);
                 keys.extend(state.services.keys().cloned().map(WorkKey::Service));
