@@ -70,7 +70,7 @@ fn fork_while_writing(fleet: &TestFleet) -> Result<()> {
     let command = "cluster fork demo --org demo --name pr-123 --with-volumes --nodes 1 --ttl 8h --replicas 3";
     let preview = fleet.cli(&format!("{command} --dry-run"))?;
     ensure!(
-        ["shop/data-db-0: 0.5 GiB from a new snapshot", "crash-consistent"]
+        ["shop/data-db-0: 512 MiB from a new snapshot", "crash-consistent"]
             .iter()
             .all(|part| preview.contains(part)),
         "{preview}"

@@ -279,6 +279,7 @@ impl<'a> HostileCell<'a> {
             ..Default::default()
         };
         let network = json!({"cluster": victim, "client_token": "hostile", "name": "hostile", "tags": {}, "desired": "network"});
+        let snapshots = json!({"cluster": victim, "set_token": "hostile", "tags": {}, "members": []});
         let list = cloud::ListResourcesRequest { cluster_id: cluster_id(), kind_json: kind_json() };
         let delete = cloud::DeleteResourceRequest {
             cluster_id: cluster_id(),
@@ -293,6 +294,10 @@ impl<'a> HostileCell<'a> {
             (
                 "EnsureResource",
                 call(&provider, &provider_method("EnsureResource"), network.to_string()).await,
+            ),
+            (
+                "EnsureSnapshotSet",
+                call(&provider, &provider_method("EnsureSnapshotSet"), snapshots.to_string()).await,
             ),
             ("ListResources", call(&provider, &provider_method("ListResources"), list).await),
             ("DeleteResource", call(&provider, &provider_method("DeleteResource"), delete).await),
